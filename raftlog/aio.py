@@ -46,6 +46,7 @@ from raftlog.client.processing.process_loop import describe_work
 from raftlog.client.producer.core import ProducerCore
 from raftlog.client.queue.aio_queue import Queue
 from raftlog.client.queue.process_loop import loop_for
+from raftlog.client.runs import RETENTION_MS
 from raftlog.client.runs.aio_run import Run
 from raftlog.client.settings import (
     ConsumerSettings,
@@ -221,9 +222,11 @@ class Log(TopicMethods, GroupMethods, QueueMethods, TransactionMethods, Security
         self._on_loop().handles.append(table)
         return table
 
-    def run(self, name: str, serde: Serde[Any] | None = None) -> Run:
+    def run(
+        self, name: str, serde: Serde[Any] | None = None, *, retention_ms: int | None = RETENTION_MS
+    ) -> Run:
         """As :meth:`raftlog.Log.run`; use it in an ``async with``, which takes over the run."""
-        run = Run(self._connected(), name, serde or json)
+        run = Run(self._connected(), name, serde or json, retention_ms)
         self._on_loop().handles.append(run)
         return run
 

@@ -21,6 +21,7 @@ from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.handle import leaving
 from raftlog.client.cluster.process_client import ProcessClient
 from raftlog.client.cluster.transports import transport_of
+from raftlog.client.runs import RETENTION_MS
 from raftlog.client.settings import (
     ConsumerSettings,
     ProcessSettings,
@@ -279,31 +280,36 @@ class Log(BlockingMethods):
         self._call(self._connected().cluster.topic(topic, timeout=CALL_TIMEOUT_S))
         return table
 
-    def run(self, name: str, serde: Serde[Any] | None = None) -> Run:
+    def run(
+        self, name: str, serde: Serde[Any] | None = None, *, retention_ms: int | None = RETENTION_MS
+    ) -> Run:
         """Begin a program of several steps, or go on where an earlier one has stopped::
 
             with log.run("nightly-2026-12-22") as run:
                 rows = run.step("load", load, day)
                 run.step("report", report, rows)
 
-        The result of a finished step is kept in the topic ``raftlog.runs``, and the next program that opens
-        the run gets it without doing the step again. One program has a run at a time: the newest, and steps
-        of others do not count any more.
+        The result of a finished step is kept in the run's topic, ``raftlog.runs.`` and its name, and the next
+        program that opens the run gets it without doing the step again. One program has a run at a time: the
+        newest, and steps of others do not count any more.
 
         Args:
             name: of the run, 1 to 200 characters.
             serde: of the steps' results, such as ``raftlog.serde.pydantic(Report)``. None: JSON. They have to
                 be smaller than the topic's ``max_message_bytes``, so keep large ones in files.
+            retention_ms: all results go when no program has had the run open for this long: 30 days, or from
+                a minute. None: they stay. A run keeps the value with which it was begun.
 
         Raises:
-            ConfigError: that is no name.
-            PermissionDenied: the user may not write to that topic, or create it.
+            ConfigError: that is no name, or no retention.
+            PermissionDenied: the user may not create, read, write or delete that topic, or write with the
+                transactional id, ``raftlog.runs/`` and the name.
         """
         from raftlog.client.runs.blocking import Run
         from raftlog.serde import json
 
         client = self._connected()
-        run = Run(self, client, name, serde or json)
+        run = Run(self, client, name, serde or json, retention_ms)
         client.handles.add(run)
         return run
 

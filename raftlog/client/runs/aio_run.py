@@ -17,10 +17,11 @@ class Run(Handle):
     """As :class:`raftlog.Run`, with ``async with`` and ``await``. Made by :meth:`raftlog.aio.Log.run`. It
     takes over the run where its ``async with`` begins."""
 
-    def __init__(self, cluster: ClusterClient, name: str, serde: Serde[Any]) -> None:
+    def __init__(
+        self, cluster: ClusterClient, name: str, serde: Serde[Any], retention_ms: int | None
+    ) -> None:
         super().__init__("run")
-        self._core = RunCore(cluster, name, serde)
-        self._is_open = False
+        self._core = RunCore(cluster, name, serde, retention_ms)
 
     @property
     def name(self) -> str:
@@ -54,14 +55,11 @@ class Run(Handle):
     async def forget(self, *steps: str) -> None:
         """As :meth:`raftlog.Run.forget`."""
         await self._open()
-        for each in steps or self.finished:
-            await self._core.keep(each, None)
+        await self._core.forget(steps)
 
     async def _open(self) -> None:
         self._check_open()
-        if not self._is_open:
-            await self._core.open()
-            self._is_open = True
+        await self._core.open()
 
     async def close(self) -> None:
         """As :meth:`raftlog.Run.close`."""

@@ -22,9 +22,11 @@ class Run(IoHandle[RunCore]):
     Steps may run on several threads at once.
     """
 
-    def __init__(self, owner: Connects, client: ProcessClient, name: str, serde: Serde[Any]) -> None:
+    def __init__(
+        self, owner: Connects, client: ProcessClient, name: str, serde: Serde[Any], retention_ms: int | None
+    ) -> None:
         super().__init__("run", owner, client)
-        self._core = self._io.call(_open(client, name, serde))
+        self._core = self._io.call(_open(client, name, serde, retention_ms))
 
     @property
     def name(self) -> str:
@@ -88,19 +90,18 @@ class Run(IoHandle[RunCore]):
             ProducerFenced: another program has taken over the run.
         """
         self._check_open()
-        for each in steps or self.finished:
-            self._io.call(self._core.keep(each, None), keep=True)
+        self._io.call(self._core.forget(steps), keep=True)
 
     def close(self) -> None:
-        """Leave the run to others. Closing twice does nothing."""
+        """Leave the run to others. If it has no results, its topic is deleted. Closing twice does nothing."""
         super().close()
 
     def _about(self) -> str:
         return f" {self._core.name!r}"
 
 
-async def _open(client: ProcessClient, name: str, serde: Serde[Any]) -> RunCore:
-    core = RunCore(client.cluster, name, serde)
+async def _open(client: ProcessClient, name: str, serde: Serde[Any], retention_ms: int | None) -> RunCore:
+    core = RunCore(client.cluster, name, serde, retention_ms)
     try:
         await core.open()
     except BaseException:  # raised again

@@ -1,57 +1,43 @@
-"""What a program has of a run: the results of its finished steps, and the right to add some.
-
-All steps of a run are in one partition of :data:`TOPIC`. Opening a run takes over its transactional id first,
-and then reads that partition. So what an earlier program has committed is read, and it commits nothing more.
-"""
+"""What a program has of a run: the results of its finished steps, and the right to add some."""
 
 from __future__ import annotations
 
 import asyncio
-import zlib
-from typing import Any, Final, NamedTuple
+import logging
+import re
+from collections import OrderedDict
+from collections.abc import Sequence
+from itertools import islice, takewhile
+from typing import Any, Final
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
-from raftlog.client.admin.topics import Admin
-from raftlog.client.aio.consumer import Consumer
-from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.cluster.waiting import Deadline
-from raftlog.config import ConsumerConfig, ProducerConfig
+from raftlog.client.runs.records import BYTES, NONE, Kept
+from raftlog.client.runs.store import RETENTION_MS_MIN, Changes, RunStore
 from raftlog.errors import (
-    CommitInDoubt,
+    Closed,
     ConfigError,
     DeserializationError,
+    PermissionDenied,
     ProducerFenced,
     RaftlogError,
     RecordTooLarge,
-    RequestTimeout,
     SerializationError,
-    UnknownTransactionalId,
 )
 from raftlog.record.rows import as_bytes
-from raftlog.record.types import Record, TopicPartition
 from raftlog.serde import Serde, json
 
-TOPIC: Final = "raftlog.runs"
-PARTITIONS: Final = 8
+log = logging.getLogger("raftlog.client")
+
 NAME_LENGTH_MAX: Final = 200
 KEEP_S: Final = 600.0
 """How long a result waits for a cluster that does not answer. The work behind it may have taken hours."""
-KIND_HEADER: Final = "result"
-"""Says that a result was not serialised."""
-NONE: Final = b"none"
-BYTES: Final = b"bytes"
-"""JSON would make a text of them."""
-_TIMEOUT_MS: Final = 15_000
-"""Of transactions: other runs wait so long for one whose program died at the wrong moment."""
-
-
-class Kept(NamedTuple):
-    """The result of a finished step."""
-
-    value: bytes
-    kind: bytes = b""
-    """:data:`NONE`, :data:`BYTES`, or nothing if a serde has made the value."""
+_TOGETHER_MAX: Final = 1_000
+"""Results of steps that end at the same time, in one transaction."""
+_TOGETHER_BYTES_MAX: Final = 64 * 1024
+"""A larger result joins no other one's transaction."""
+_RETENTION_MS_MAX: Final = 2**62
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
 
 class RunCore:
@@ -61,86 +47,68 @@ class RunCore:
         cluster: the client.
         name: of the run.
         serde: of the results.
+        retention_ms: see :meth:`raftlog.Log.run`.
     """
 
-    def __init__(self, cluster: ClusterClient, name: str, serde: Serde[Any]) -> None:
+    def __init__(
+        self, cluster: ClusterClient, name: str, serde: Serde[Any], retention_ms: int | None
+    ) -> None:
         self.name: Final = check_name(name, "a run")
-        self.kept: dict[str, Kept] = {}
-        """Step -> its result, in the order in which they ended."""
+        if retention_ms is not None and (
+            type(retention_ms) is not int or not RETENTION_MS_MIN <= retention_ms <= _RETENTION_MS_MAX
+        ):
+            raise ConfigError(
+                f"retention_ms={retention_ms!r} is not None, or an integer from {RETENTION_MS_MIN} to 2^62"
+            )
         self._cluster = cluster
         self._serde = serde
-        self._place = TopicPartition(TOPIC, zlib.crc32(name.encode()) % PARTITIONS)
-        self._producer: Producer | None = None
+        self._store = RunStore(cluster, name, retention_ms)
         self._writing = asyncio.Lock()
         """Steps may end on several threads, and a producer has one transaction at a time."""
+        self._ended: OrderedDict[str, Kept] = OrderedDict()
+        """Results that wait for their transaction."""
         self._begun: set[str] = set()
+        self._renewals: asyncio.Task[None] | None = None
+        self._is_closed = False
+
+    @property
+    def kept(self) -> dict[str, Kept]:
+        """Step -> its result, in the order in which they ended."""
+        return self._store.kept
 
     async def open(self) -> None:
-        """Take over the run, and read what is finished.
+        """Take over the run, and read what is finished. Opening twice does nothing.
 
         Raises:
-            ConfigError: somebody has created the topic with fewer partitions.
-            PermissionDenied, ConnectionLost, RequestTimeout.
+            PermissionDenied, ConfigError, ProducerFenced, ConnectionLost, RequestTimeout.
         """
-        config = {"cleanup_policy": "compact"}
-        await Admin(self._cluster).create_topic(TOPIC, PARTITIONS, "auto", config, True, CALL_TIMEOUT_S)
-        view = await self._cluster.topic(TOPIC, timeout=CALL_TIMEOUT_S)
-        if len(view.partitions) < PARTITIONS:
-            raise ConfigError(
-                f"topic {TOPIC!r} has {len(view.partitions)} partitions, and runs need {PARTITIONS}",
-                hint=f"`raftlog topics alter {TOPIC} --partitions {PARTITIONS}` makes them",
-            )
-        await self._take_over()
-        self.kept = await self._read()
-
-    async def _take_over(self) -> None:
-        before, self._producer = self._producer, None
-        if before is not None:
-            await before.close()
-        config = ProducerConfig(
-            transactional_id=f"{TOPIC}/{self.name}", transaction_timeout_ms=_TIMEOUT_MS, linger_ms=0
-        )
-        producer = Producer(self._cluster, config)
-        producer._core.has_owner = True
-        self._producer = producer
-        await producer.__aenter__()
-
-    async def _read(self) -> dict[str, Kept]:
-        """Read the results. What an earlier program has committed may not have its marker yet, and neither
-        may records of other runs below it, so this waits for everything that is in the partition now."""
-        place = self._place
-        written = ConsumerConfig(assign=(place,), isolation="read_uncommitted")
-        async with Consumer(self._cluster, (), written) as consumer:
-            await consumer.seek_to_end(place)
-            end = await consumer.position(place)
-        found: dict[str, Kept] = {}
-        deadline = Deadline(CALL_TIMEOUT_S, asyncio.get_running_loop().time)
-        async with Consumer(self._cluster, (), ConsumerConfig(assign=(place,))) as consumer:
-            await consumer.seek_to_beginning(place)
-            while await consumer.position(place) < end:
-                records = await consumer.poll(1.0)
-                for record in records:
-                    self._note(record, found)
-                if records:
-                    deadline = Deadline(CALL_TIMEOUT_S, asyncio.get_running_loop().time)
-                elif deadline.over():
-                    raise RequestTimeout(
-                        f"the results of run {self.name!r} cannot be read: a transaction in {TOPIC!r} has "
-                        f"not ended for {CALL_TIMEOUT_S:g} s",
-                        indeterminate=False,
+        if self._renewals is not None:
+            return
+        async with self._writing:
+            if self._renewals is None:
+                try:
+                    await self._write({}, "it is not opened", CALL_TIMEOUT_S, renew=True)
+                except PermissionDenied as error:
+                    hint = (
+                        f"a run needs create, read, write and delete for topic {self._store.topic_name!r}, "
+                        "and write for its transactional id"
                     )
-        return found
+                    raise PermissionDenied(error.message, **error.details | {"hint": hint}) from error
+                self._renewals = self._cluster.spawn(self._keep_renewing())
 
-    def _note(self, record: Record, found: dict[str, Kept]) -> None:
-        try:
-            run, step = json.deserialize(record.key or b"")
-        except (ValueError, TypeError):  # somebody else has written this
-            return
-        if run != self.name:
-            return
-        found.pop(step, None)
-        if record.value is not None:
-            found[step] = Kept(record.value, dict(record.headers).get(KIND_HEADER) or b"")
+    async def _keep_renewing(self) -> None:
+        """Keep retention away from the results, however long a step takes."""
+        store = self._store
+        while True:
+            await asyncio.sleep(max(store.renewal_in_s, store.renewal_s / 10))
+            async with self._writing:
+                try:
+                    if store.renewal_in_s <= 0:
+                        await store.write({}, KEEP_S)
+                except ProducerFenced:  # the end of the step says so
+                    return
+                except RaftlogError as error:
+                    log.warning("the results of run %r were not renewed: %s", self.name, error)
 
     # -- steps -----------------------------------------------------------------------------------------------
 
@@ -197,63 +165,68 @@ class RunCore:
                 hint="use the serde with which it was written, or run.forget() it",
             ) from error
 
-    async def keep(self, step: str, kept: Kept | None) -> None:
-        """Commit the result of a step; None: forget it.
+    async def keep(self, step: str, kept: Kept) -> None:
+        """Commit the result of a step, and with it those of others that have ended meanwhile.
 
         Raises:
             ProducerFenced: another program has taken over the run.
             RecordTooLarge: the result is.
             RaftlogError: the cluster has not answered for :data:`KEEP_S`.
         """
-        deadline = Deadline(KEEP_S, asyncio.get_running_loop().time)
-        async with self._writing:
-            while True:
-                try:
-                    await self._write(step, kept, deadline)
-                    break
-                except ProducerFenced as error:
-                    raise ProducerFenced(
-                        f"another program has taken over run {self.name!r}: step {step!r} does not count",
-                        hint="leave the run to it",
-                    ) from error
-                except UnknownTransactionalId:  # the step took longer than the cluster remembers producers
-                    await self._take_over()
-                except RecordTooLarge as error:
-                    raise RecordTooLarge(
-                        f"the result of step {step!r} is too large: {error.message}",
-                        hint="keep it in a file or a topic, and return where it is",
-                    ) from error
-                except RaftlogError as error:
-                    if not (error.retriable or error.abortable) or deadline.over():
-                        raise
-        if kept is None:
-            self.kept.pop(step, None)
-            self._begun.discard(step)
-        else:
-            self.kept[step] = kept
-
-    async def _write(self, step: str, kept: Kept | None, deadline: Deadline) -> None:
-        assert self._producer is not None, "the run is open"
-        key = json.serialize([self.name, step])
-        headers = ((KIND_HEADER, kept.kind),) if kept is not None and kept.kind else ()
-        transaction = self._producer.transaction()
-        async with transaction as txn:
-            value = None if kept is None else kept.value
-            await txn.send(TOPIC, value, key, headers, partition=self._place.partition)
-            while True:
-                try:
-                    await txn.commit()
+        self._ended[step] = kept
+        try:
+            async with self._writing:
+                if step not in self._ended:
                     return
-                except CommitInDoubt:
-                    if deadline.over():
+                waiting = islice(self._ended.items(), _TOGETHER_MAX)
+                small = takewhile(lambda each: len(each[1].value) <= _TOGETHER_BYTES_MAX, waiting)
+                results = {step: kept, **dict(small)}
+                try:
+                    await self._write(results, f"step {step!r} does not count")
+                except RecordTooLarge:
+                    if len(results) == 1:
                         raise
+                    results = {step: kept}  # it may be another one
+                    await self._write(results, f"step {step!r} does not count")
+                for each in results:
+                    self._ended.pop(each, None)
+        except RecordTooLarge as error:
+            raise RecordTooLarge(
+                f"the result of step {step!r} is too large: {error.message}",
+                hint="keep it in a file or a topic, and return where it is",
+            ) from error
+        finally:
+            self._ended.pop(step, None)
+
+    async def forget(self, steps: Sequence[str]) -> None:
+        """Drop the results of these steps, or of all, in one transaction.
+
+        Raises:
+            As :meth:`keep`.
+        """
+        names = [check_name(each, "a step") for each in steps]
+        async with self._writing:
+            changes = dict.fromkeys(names or self.kept)
+            await self._write(changes, "nothing is forgotten", renew=not names)
+            self._begun.difference_update(changes)
+
+    async def _write(self, changes: Changes, lost: str, seconds: float = KEEP_S, renew: bool = False) -> None:
+        if self._is_closed:
+            raise Closed(f"run {self.name!r} is closed: {lost}")
+        try:
+            await self._store.write(changes, seconds, renew=renew)
+        except ProducerFenced as error:
+            raise ProducerFenced(
+                f"another program has taken over run {self.name!r}: {lost}", hint="leave the run to it"
+            ) from error
 
     async def close(self) -> None:
         """Leave the run. A result that is being written is written first."""
+        if self._renewals is not None:
+            self._renewals.cancel()
         async with self._writing:
-            producer, self._producer = self._producer, None
-            if producer is not None:
-                await producer.close()
+            self._is_closed = True
+            await self._store.close()
 
 
 def check_name(name: Any, what: str) -> str:
@@ -262,7 +235,7 @@ def check_name(name: Any, what: str) -> str:
     Raises:
         ConfigError: it is none.
     """
-    if not isinstance(name, str) or not 0 < len(name) <= NAME_LENGTH_MAX:
+    if not isinstance(name, str) or not 0 < len(name) <= NAME_LENGTH_MAX or _SURROGATE.search(name):
         raise ConfigError(
             f"the name of {what} is a text of 1 to {NAME_LENGTH_MAX} characters, not {name!r:.80}"
         )

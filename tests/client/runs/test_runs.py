@@ -10,7 +10,7 @@ import pytest
 
 from raftlog import serde
 from raftlog.client.runs.aio_run import Run
-from raftlog.client.runs.core import PARTITIONS, TOPIC
+from raftlog.client.runs.topics import topic_of
 from raftlog.errors import (
     ConfigError,
     DeserializationError,
@@ -19,14 +19,15 @@ from raftlog.errors import (
     RequestTimeout,
     SerializationError,
 )
-from tests.client.transaction_kit import TransactionWorld
+from tests.client.runs.run_kit import RunWorld
 
 RUN = "nightly"
+TOPIC = topic_of(RUN)
 
 
 @pytest.fixture
-def world() -> Iterator[TransactionWorld]:
-    with TransactionWorld() as world:
+def world() -> Iterator[RunWorld]:
+    with RunWorld() as world:
         yield world
 
 
@@ -45,7 +46,7 @@ class Program:
 
 
 def drive(
-    world: TransactionWorld,
+    world: RunWorld,
     work: Callable[[Run], Coroutine[Any, Any, Any]],
     node: str = "app",
     **options: Any,
@@ -59,7 +60,7 @@ def drive(
     return world.run(driver(), node=node)
 
 
-def test_a_restarted_program_does_what_is_left(world: TransactionWorld) -> None:
+def test_a_restarted_program_does_what_is_left(world: RunWorld) -> None:
     program = Program()
 
     async def first(run: Run) -> None:
@@ -83,22 +84,26 @@ def test_a_restarted_program_does_what_is_left(world: TransactionWorld) -> None:
     assert program.done == ["load", "report"]
 
 
-def test_runs_do_not_see_each_other_s_steps(world: TransactionWorld) -> None:
+def test_runs_do_not_see_each_other_s_steps(world: RunWorld) -> None:
+    names = ["a_b", "a b", "a/b", "..", "ä" * 200]
+
     async def driver() -> list[Any]:
         async with world.log() as log:
             found = []
-            for number in range(3 * PARTITIONS):  # so some share a partition
-                async with log.run(f"run {number}") as run:
-                    found.append(await run.step("load", lambda number=number: number))
-            for number in range(3 * PARTITIONS):
-                async with log.run(f"run {number}") as run:
+            for name in names:
+                async with log.run(name) as run:
+                    found.append(await run.step("load", lambda name=name: name))
+            for name in names:
+                async with log.run(name) as run:
                     found.append(await run.step("load", lambda: "again"))
+            with pytest.raises(ConfigError, match="has the results of run 'a b'"):
+                await log.run(topic_of("a b").removeprefix("raftlog.runs.")).step("load", int)
             return found
 
-    assert world.run(driver()) == 2 * [*range(3 * PARTITIONS)]
+    assert world.run(driver()) == 2 * names
 
 
-def test_a_second_program_shuts_out_the_first(world: TransactionWorld) -> None:
+def test_a_second_program_shuts_out_the_first(world: RunWorld) -> None:
     program = Program()
     newer_has_begun = asyncio.Event()
 
@@ -127,7 +132,7 @@ def test_a_second_program_shuts_out_the_first(world: TransactionWorld) -> None:
     assert drive(world, lambda run: run.step("load", program.work("load"))) == "newer"
 
 
-def test_whoever_opens_a_run_sees_what_a_killed_program_has_committed(world: TransactionWorld) -> None:
+def test_whoever_opens_a_run_sees_what_a_killed_program_has_committed(world: RunWorld) -> None:
     """Killed at any moment around the commit, the result is there, or the step is done again."""
     for after_ms in range(0, 60, 4):
         kept = f"run {after_ms}"
@@ -155,7 +160,7 @@ def test_whoever_opens_a_run_sees_what_a_killed_program_has_committed(world: Tra
         assert one == "first" or not had_ended
 
 
-def test_a_cluster_that_does_not_answer_for_minutes_costs_no_result(world: TransactionWorld) -> None:
+def test_a_cluster_that_does_not_answer_for_minutes_costs_no_result(world: RunWorld) -> None:
     async def work(run: Run) -> Any:
         def step() -> str:
             for broker in [*world.cluster.brokers]:
@@ -177,7 +182,7 @@ def test_a_cluster_that_does_not_answer_for_minutes_costs_no_result(world: Trans
     assert drive(world, lambda run: run.step("load", lambda: "again")) == "worth it"
 
 
-def test_steps_of_the_same_name(world: TransactionWorld) -> None:
+def test_steps_of_the_same_name(world: RunWorld) -> None:
     async def work(run: Run) -> None:
         attempts = iter([ValueError("once"), None])
 
@@ -202,14 +207,18 @@ def test_steps_of_the_same_name(world: TransactionWorld) -> None:
     assert drive(world, lambda run: run.step("load", lambda: "from the beginning")) == "from the beginning"
 
 
-def test_what_cannot_be_kept(world: TransactionWorld) -> None:
+def test_what_cannot_be_kept(world: RunWorld) -> None:
     async def work(run: Run) -> None:
         with pytest.raises(SerializationError, match="the result of step 'object', a object"):
             await run.step("object", object)
         with pytest.raises(RecordTooLarge, match="the result of step 'large' is too large"):
             await run.step("large", lambda: "x" * (9 << 20))
         assert await run.step("large", lambda: "small") == "small"
-        for name in ("", 7, "x" * 201):
+        sizes = [1, 9 << 20, 2, 3]
+        steps = [run.step(f"of {size}", bytes, size) for size in sizes]
+        ends = await asyncio.gather(*steps, return_exceptions=True)
+        assert [type(each) for each in ends] == [bytes, RecordTooLarge, bytes, bytes]
+        for name in ("", 7, "x" * 201, "\ud800"):
             with pytest.raises(ConfigError, match="the name of a step"):
                 await run.step(name, lambda: None)  # type: ignore[arg-type]
 
@@ -219,24 +228,13 @@ def test_what_cannot_be_kept(world: TransactionWorld) -> None:
         drive(world, lambda run: run.step("large", lambda: 1), serde=numbers)
 
 
-def test_a_topic_with_too_few_partitions(world: TransactionWorld) -> None:
-    async def create() -> None:
-        async with world.log() as log:
-            await log.create_topic(TOPIC)
-
-    world.run(create())
-    with pytest.raises(ConfigError, match="has 1 partitions, and runs need 8"):
-        drive(world, lambda run: run.step("a", lambda: 1))
-
-
-def test_records_of_others_in_the_topic(world: TransactionWorld) -> None:
+def test_records_of_others_in_the_topic(world: RunWorld) -> None:
     drive(world, lambda run: run.step("load", lambda: 1))
 
     async def write() -> None:
         async with world.log() as log, log.producer() as producer:
-            for partition in range(PARTITIONS):
-                for key in (b"x", b"[1,2,3]", b'{"a":1}', b'"ab"'):
-                    await producer.send(TOPIC, b"?", key, partition=partition)
+            for key, value in ((None, b"?"), (None, None), (None, b'{"a":1}'), (b"\xff", b"1")):
+                await producer.send(TOPIC, value, key)
 
     world.run(write())
     assert drive(world, lambda run: run.step("load", lambda: 2)) == 1
@@ -245,7 +243,7 @@ def test_records_of_others_in_the_topic(world: TransactionWorld) -> None:
 def test_a_step_may_take_longer_than_producers_are_remembered() -> None:
     from raftlog.config import BrokerConfig
 
-    with TransactionWorld(config=BrokerConfig(transactional_id_expiry_ms=10_000)) as world:
+    with RunWorld(config=BrokerConfig(transactional_id_expiry_ms=10_000)) as world:
 
         async def slow() -> str:
             await asyncio.sleep(200.0)
@@ -259,18 +257,17 @@ def test_a_step_may_take_longer_than_producers_are_remembered() -> None:
         assert drive(world, lambda run: run.step("load", lambda: "again")) == "longer"
 
 
-def test_a_transaction_that_never_ends_is_named(world: TransactionWorld) -> None:
+def test_a_transaction_that_never_ends_is_named(world: RunWorld) -> None:
     drive(world, lambda run: run.step("load", lambda: 1))
 
     async def hold() -> None:
         log = world.log("holder")
         producer = log.producer(transactional_id="other", transaction_timeout_ms=600_000)
         transaction = await producer.transaction().begin()
-        for partition in range(PARTITIONS):
-            await (await transaction.send(TOPIC, b"?", b"x", partition=partition))
+        await (await transaction.send(TOPIC, b"?", b"x"))
         await asyncio.sleep(3600)
 
     world.loop.run_as("holder", hold())
     world.loop.run_for(5.0)
-    with pytest.raises(RequestTimeout, match=r"a transaction in 'raftlog\.runs' has not ended"):
+    with pytest.raises(RequestTimeout, match=r"a transaction in 'raftlog\.runs\.nightly' has not ended"):
         drive(world, lambda run: run.step("load", lambda: 1))

@@ -1,0 +1,244 @@
+"""Reads and writes the results of one run.
+
+Opening a run takes over its transactional id first, and then reads its topic. So what an earlier program has
+committed is read, and it commits nothing more. Then the results are *renewed*: written again behind a new
+head, and all before that is deleted. That is repeated while the run is open, so retention counts from its
+last use, and no clock of a client has a say in it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import Final, TypeAlias
+
+import msgspec
+
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.aio.producer import Producer, Transaction
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.cluster.waiting import Deadline
+from raftlog.client.runs import shared_topic, topics
+from raftlog.client.runs.records import Contents, Head, Kept, read
+from raftlog.config import ProducerConfig
+from raftlog.errors import (
+    CommitInDoubt,
+    ConfigError,
+    ProducerFenced,
+    RaftlogError,
+    UnknownTopic,
+    UnknownTransactionalId,
+)
+from raftlog.record.types import TopicPartition
+
+log = logging.getLogger("raftlog.client")
+
+TRANSACTIONAL_ID_PREFIX: Final = "raftlog.runs/"
+RETENTION_MS_MIN: Final = 60_000
+_TIMEOUT_MS: Final = 300_000
+"""Of transactions, of which one may have all results. Who opens the run ends an open one at once."""
+_RETRY_S: Final = 0.05
+
+Changes: TypeAlias = Mapping[str, Kept | None]
+"""Step -> its result; None forgets it."""
+
+
+class RunStore:
+    """The results of a run. One call at a time.
+
+    Args:
+        cluster: the client.
+        name: of the run.
+        retention_ms: if the run is new.
+    """
+
+    def __init__(self, cluster: ClusterClient, name: str, retention_ms: int | None) -> None:
+        self.kept: dict[str, Kept] = {}
+        """Step -> its result, in the order in which they ended."""
+        self.topic_name: Final = topics.topic_of(name)
+        self._cluster = cluster
+        self._head = Head(name, f"{cluster.runtime.random.getrandbits(128):032x}", retention_ms)
+        self._producer: Producer | None = None
+        self._topic: TopicView | None = None
+        """None: it has to be looked at before anything is written."""
+        self._renewed_at: float | None = None
+        """When this program began to write its newest head, by the loop's clock."""
+        self._has_head = False
+        """Whether results may be added without a new head."""
+        self._moved: list[str] = []
+        """Steps that are yet to be removed from the shared topic."""
+        self._sweep: asyncio.Task[None] | None = None
+
+    @property
+    def renewal_s(self) -> float:
+        """How often :meth:`write` has to be called, with or without changes."""
+        shown = None if self._topic is None else self._topic.config.get("retention_ms")
+        limits = [
+            max(each, RETENTION_MS_MIN) for each in (shown, self._head.retention_ms) if each is not None
+        ]
+        return topics.renewal_ms(min(limits, default=None)) / 1000
+
+    @property
+    def renewal_in_s(self) -> float:
+        """Seconds until the results are to be renewed; negative if that is overdue."""
+        if self._renewed_at is None:
+            return 0.0
+        return self._renewed_at + self.renewal_s - asyncio.get_running_loop().time()
+
+    async def write(self, changes: Changes, seconds: float, *, renew: bool = False) -> None:
+        """Commit changes. The first call takes over the run, and reads it.
+
+        Args:
+            seconds: for how long to try.
+            renew: write all results anew, even if that is not due.
+
+        Raises:
+            ProducerFenced: another program has taken over the run.
+            ConfigError: the topic is that of another run.
+            RaftlogError: the error of the last attempt.
+        """
+        deadline = Deadline(seconds, asyncio.get_running_loop().time)
+        while True:
+            try:
+                if self._producer is None:
+                    await self._take_over()
+                if self._topic is None or self.renewal_in_s < -self.renewal_s:  # it may be spent by now
+                    await self._load()
+                if renew or not self._has_head or self.renewal_in_s <= 0:
+                    await self._renew(changes, deadline)
+                else:
+                    await self._append(changes, deadline)
+                return
+            except RaftlogError as error:
+                # The cluster has forgotten an idle producer, or somebody has deleted the topic.
+                is_gone = isinstance(error, (UnknownTransactionalId, UnknownTopic))
+                if not (is_gone or error.retriable or error.abortable) or deadline.over():
+                    raise
+                if is_gone:
+                    self._topic = None
+                if isinstance(error, UnknownTransactionalId):
+                    await self._close_producer()
+            await asyncio.sleep(_RETRY_S)
+
+    async def _take_over(self) -> None:
+        config = ProducerConfig(
+            transactional_id=TRANSACTIONAL_ID_PREFIX + self._head.run,
+            transaction_timeout_ms=_TIMEOUT_MS,
+            linger_ms=0,
+        )
+        self._producer = Producer(self._cluster, config)
+        self._producer._core.has_owner = True
+        await self._producer.__aenter__()
+
+    async def _load(self) -> None:
+        """Find a topic that is not spent. At first take its results; later those in memory count."""
+        cluster, run = self._cluster, self._head.run
+        self._topic, self._has_head = None, False
+        topic = await topics.find_or_create(cluster, self.topic_name, self._head.retention_ms)
+        found = Contents()
+        await read(cluster, TopicPartition(topic.name, 0), found.note)
+        head = found.head
+        if head is not None and head.run != run:
+            raise ConfigError(
+                f"topic {topic.name!r} has the results of run {head.run!r}, not of {run!r}",
+                hint="give the run another name",
+            )
+        is_first = self._renewed_at is None
+        if head is not None and not is_first and head.program != self._head.program:
+            raise ProducerFenced(f"another program has had run {run!r} meanwhile")
+        if await topics.start_of(cluster, topic) > found.head_offset or (head is not None and head.has_ended):
+            await topics.delete(cluster, topic)
+            raise UnknownTopic(f"topic {topic.name!r} was spent, and is made anew")
+        if is_first and head is not None:
+            self.kept, self._moved = found.kept, []
+            self._head = msgspec.structs.replace(self._head, retention_ms=head.retention_ms)
+        elif is_first:
+            await self._begin()
+        self._topic = topic
+
+    async def _begin(self) -> None:
+        """The run has a new topic."""
+        cluster = self._cluster
+        names = {row.name for row in (await cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics}
+        is_shared = shared_topic.TOPIC in names
+        self.kept = await shared_topic.results_of(cluster, self._head.run) if is_shared else {}
+        self._moved = [*self.kept]
+        if self._sweep is None:
+            self._sweep = cluster.spawn(topics.sweep(cluster, names - {self.topic_name}))
+
+    async def _renew(self, changes: Changes, deadline: Deadline) -> None:
+        assert self._producer is not None, "the run was taken over"
+        assert self._topic is not None, "and loaded"
+        began = asyncio.get_running_loop().time()
+        kept = dict(self.kept)
+        _apply(changes, kept)
+        async with self._producer.transaction() as transaction:
+            head = await transaction.send(self.topic_name, msgspec.json.encode(self._head), partition=0)
+            await self._send(transaction, kept)
+            for step in self._moved:
+                await shared_topic.remove(transaction, self._head.run, step)
+            await _commit(transaction, deadline)
+        self.kept, self._moved, self._renewed_at, self._has_head = kept, [], began, True
+        await topics.delete_before(self._cluster, self._topic, (await head).offset)
+
+    async def _append(self, changes: Changes, deadline: Deadline) -> None:
+        assert self._producer is not None, "the run was taken over"
+        async with self._producer.transaction() as transaction:
+            await self._send(transaction, changes)
+            await _commit(transaction, deadline)
+        _apply(changes, self.kept)
+
+    async def _send(self, transaction: Transaction, changes: Changes) -> None:
+        for step, kept in changes.items():
+            value, headers = (None, ()) if kept is None else (kept.value, kept.headers)
+            await transaction.send(self.topic_name, value, step.encode(), headers, partition=0)
+
+    async def close(self) -> None:
+        """Leave the run. If it has no results, delete its topic."""
+        try:
+            if self._has_head and not self.kept:
+                await self._end()
+            if self._sweep is not None:
+                await asyncio.wait([self._sweep])
+        finally:
+            await self._close_producer()
+
+    async def _end(self) -> None:
+        """A deletion knows of no transactional id. So the last head is committed first: a program that has
+        lost the run gets no further, and one that opens it afterwards does not use this topic."""
+        topic = self._topic
+        if topic is None or self._producer is None:
+            return
+        self._head = msgspec.structs.replace(self._head, has_ended=True)
+        try:
+            async with asyncio.timeout(topics.TIDY_S):
+                await self._renew({}, Deadline(topics.TIDY_S, asyncio.get_running_loop().time))
+                await topics.delete(self._cluster, topic)
+        except (RaftlogError, TimeoutError) as error:
+            log.info("the topic of run %r stays for now: %r", self._head.run, error)
+        self._has_head = False
+
+    async def _close_producer(self) -> None:
+        producer, self._producer = self._producer, None
+        if producer is not None:
+            await producer.close()
+
+
+def _apply(changes: Changes, kept: dict[str, Kept]) -> None:
+    for step, result in changes.items():
+        if result is None:
+            kept.pop(step, None)
+        else:
+            kept[step] = result
+
+
+async def _commit(transaction: Transaction, deadline: Deadline) -> None:
+    while True:
+        try:
+            await transaction.commit()
+            return
+        except CommitInDoubt:
+            if deadline.over():
+                raise
