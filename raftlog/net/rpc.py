@@ -15,6 +15,10 @@ from raftlog.record.volume import Volume
 
 RPC_VERSION_MIN: Final = 1
 RPC_VERSION_MAX: Final = 1
+HEADER_BYTES_MAX: Final = 4 << 20
+ITEMS_MAX: Final = 100_000
+"""Limits of a user's request: its bytes without records, and the partitions, names, tasks and ranges of
+offsets in it."""
 
 R = TypeVar("R", bound=msgspec.Struct)
 
@@ -643,6 +647,8 @@ class StageOffsetsRequest(Request[Empty], frozen=True):
     before: CommittedBefore | None = None
     order: int = 0
     """As in OffsetCommitRequest."""
+    transactional_id: str = ""
+    """The producer's, by which its coordinator is found."""
 
     api = 45
     response = Empty

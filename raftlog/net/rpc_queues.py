@@ -10,11 +10,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from raftlog.net.rpc import CommittedBefore, Empty, Request, Struct, WireError
-from raftlog.record.runs import PackedRuns
+from raftlog.net.rpc import CommittedBefore, Request, Struct, WireError
+from raftlog.record.runs import PackedRuns, Runs
 
 NO_WORKER: Final = ""
 """Whoever cancels tasks has none of them."""
+
+
+def transactional_id_of(group: str, worker: str) -> str:
+    """The id of the transactions in which a worker ends tasks."""
+    return f"{group[:200]}-{worker}"
 
 
 class HeldTasks(Struct, frozen=True):
@@ -25,6 +30,10 @@ class HeldTasks(Struct, frozen=True):
     """(attempt, the tasks that are in it)."""
     newest_term: int = -1
     """Term of the newest of these records, by which a truncated log is detected."""
+
+    def named(self) -> Runs:
+        """The tasks of all attempts; raises ValueError if these are no sets of offsets."""
+        return Runs(sorted(each for _, packed in self.tasks for each in Runs.unpack(packed)))
 
 
 class TakenTasks(Struct, frozen=True):
@@ -52,7 +61,8 @@ class TakeTasksResponse(Struct, frozen=True):
     more: bool = False
     """There are more tasks here that nobody has."""
     gone: Sequence[str] = ()
-    """Workers that were lost. Whoever hears it ends their transactions, which hold up results."""
+    """Workers that were lost, and whose users may write in their transactions. Whoever hears it ends these,
+    which hold up results."""
 
 
 class TakeTasksRequest(Request[TakeTasksResponse], frozen=True):
@@ -90,6 +100,11 @@ class SettledTasks(Struct, frozen=True):
     newest_term: int = -1
     """As in HeldTasks."""
 
+    @property
+    def count(self) -> int:
+        """How many ranges and single tasks it names."""
+        return len(self.done) // 2 + len(self.returned)
+
 
 class SettledPartition(Struct, frozen=True):
     error: WireError | None = None
@@ -120,6 +135,8 @@ class SettleTasksRequest(Request[SettleTasksResponse], frozen=True):
     """(producer id, epoch) of a transaction in which the partitions are enlisted."""
     before: CommittedBefore | None = None
     """The producer's previous transaction, as with records."""
+    transactional_id: str = ""
+    """The producer's, by which its coordinator is found."""
 
     api = 85
     response = SettleTasksResponse
@@ -194,7 +211,12 @@ MOVE: Final = "move"
 DELETE: Final = "delete"
 
 
-class AlterQueueRequest(Request[Empty], frozen=True):
+class AlterQueueResponse(Struct, frozen=True):
+    keeps: bool = True
+    """False: the queue is there, and retention does not spare its tasks."""
+
+
+class AlterQueueRequest(Request[AlterQueueResponse], frozen=True):
     """To the leader of the partition: create a queue, or change one that nobody uses."""
 
     topic_id: bytes
@@ -206,7 +228,10 @@ class AlterQueueRequest(Request[Empty], frozen=True):
     start: int = 0
     """The first offset whose record is a task; OFFSET_END: the next one that is written."""
     keeps: bool = True
-    """Retention spares tasks that are not finished. A queue that does that goes on with it."""
+    """Retention spares tasks that are not finished. A queue that does that goes on with it. Ignored if
+    the user may only read the topic."""
+    leaves_reserve: bool = False
+    """A broker asks for a user: create none of the last queues that a partition has room for."""
 
     api = 87
-    response = Empty
+    response = AlterQueueResponse

@@ -17,6 +17,7 @@ from raftlog.ensure import ensure
 from raftlog.errors import (
     AuthenticationFailed,
     Busy,
+    ConfigError,
     ConnectionLost,
     IncompatibleVersion,
     ProtocolError,
@@ -39,7 +40,8 @@ from raftlog.net.handshake import (
 )
 from raftlog.net.network import Listener, Runtime
 from raftlog.net.read_pauses import ANSWERS_UNREAD, OVER_BROKER_BUDGET, OVER_CONNECTION_BUDGET, ReadPauses
-from raftlog.net.rpc import ProduceRequest, Request, Struct, WireError
+from raftlog.net.read_turns import ReadTurns
+from raftlog.net.rpc import HEADER_BYTES_MAX, ProduceRequest, Request, Struct, WireError
 from raftlog.net.stream import FrameStream, Limits, logger
 from raftlog.net.tls import ServerTls, is_encrypted, is_private
 from raftlog.security.client_quotas import FETCHED, LOOP_TIME, PRODUCED, ClientQuotas
@@ -174,6 +176,7 @@ class ServerConnection(FrameStream):
         "_pauses",
         "_serial",
         "_server",
+        "_turns",
         "client",
         "host",
         "in_flight_bytes",
@@ -193,6 +196,7 @@ class ServerConnection(FrameStream):
         self._attempt: Attempt | None = None
         self._logging_in: asyncio.Task[None]
         self._pauses: ReadPauses
+        self._turns = ReadTurns()
         self.host = self.remote = "?"
         self._on_frame = self._on_hello
         self.in_flight_bytes = 0
@@ -217,6 +221,11 @@ class ServerConnection(FrameStream):
     def close(self, error: Exception | None = None) -> None:
         """Close at once and drop what was not sent yet. ``on_close`` gets ``error``."""
         self._shut(error, flush=False)
+
+    @property
+    def turns(self) -> ReadTurns | None:
+        """At having records read; None: the peer knows the cluster's secret, and waits for none."""
+        return None if self.client.is_trusted else self._turns
 
     def keep_probing(self) -> None:
         """From now on know whether the peer's machine answers."""
@@ -368,7 +377,9 @@ class ServerConnection(FrameStream):
             raise ProtocolError(f"frame of rpc version {version}; {self.rpc_version} was agreed")
         quotas = self._server.quotas
         began = quotas.clock() if quotas.is_set else None
-        if kind == _REQUEST:
+        if len(header) > HEADER_BYTES_MAX and not self.client.is_trusted:
+            self._refuse_long(kind, api, correlation, len(header))
+        elif kind == _REQUEST:
             self._on_request(api, correlation, header, payload)
         elif kind == _ONE_WAY:
             self._on_one_way(api, header, payload)
@@ -378,6 +389,13 @@ class ServerConnection(FrameStream):
             if api == ProduceRequest.api:
                 self._use_quota(PRODUCED, len(header) + len(payload))
             self._use_quota(LOOP_TIME, quotas.clock() - began)
+
+    def _refuse_long(self, kind: int, api: int, correlation: int, size: int) -> None:
+        """Refuse a request that would take long to decode."""
+        message = f"a request has at most {HEADER_BYTES_MAX} bytes besides its records, and this one {size}"
+        if kind != _REQUEST:
+            raise ProtocolError(message)
+        self._respond(_ERROR, api, correlation, encode_error(ConfigError(message)), ())
 
     def _use_quota(self, limit: str, amount: float) -> None:
         """Count what the client has used, and do not read its next requests before it may go on."""
@@ -473,10 +491,12 @@ class ServerConnection(FrameStream):
     def pause_writing(self) -> None:
         super().pause_writing()
         self._pause(ANSWERS_UNREAD)
+        self._turns.block(is_blocked=True)
 
     def resume_writing(self) -> None:
         super().resume_writing()
         self._pauses.resume(ANSWERS_UNREAD)
+        self._turns.block(is_blocked=False)
 
     def _pause(self, reason: int) -> None:
         if self._is_open and self.peer.role != "broker":
@@ -495,6 +515,7 @@ class ServerConnection(FrameStream):
         if self._is_open:
             self._is_open = False
             self._handler.on_close(self, error)
+        self._turns.block(is_blocked=False)
 
 
 class RpcServer:

@@ -121,6 +121,15 @@ class Runs:
         for start, end in self:
             yield from range(start, end)
 
+    def first(self, count: int) -> Runs:
+        """The lowest offsets, so many at most."""
+        found = Runs()
+        for start, end in self:
+            if found.size >= count:
+                break
+            found.add(start, min(end, start + count - found.size))
+        return found
+
     def end_of(self, offset: int) -> int:
         """The first offset from ``offset`` on that is not in the set."""
         at = bisect_right(self._starts, offset) - 1

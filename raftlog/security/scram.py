@@ -32,6 +32,8 @@ HASHES: Final = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
 ITERATIONS: Final = 16_384
 """Of new verifiers: the most that Kafka's tools accept. They cost whoever knows the password 10 to 30 ms of
 processor time per login, and whoever guesses it the same per guess. The broker computes none of them."""
+SALT_BYTES_MAX: Final = 1024
+"""Users choose their own, and every broker stores it."""
 ITERATIONS_MIN: Final = 4096
 """As in Kafka and RFC 7677. A client does not answer to less, so that nobody can ask for a proof that is easy
 to guess the password from."""
@@ -103,6 +105,8 @@ def check_verifier(mechanism: str, verifier: Verifier) -> None:
     size = hashlib.new(HASHES[mechanism]).digest_size
     if len(verifier.stored_key) != size or len(verifier.server_key) != size or not verifier.salt:
         raise ConfigError(f"this is no verifier for {mechanism}")
+    if len(verifier.salt) > SALT_BYTES_MAX:
+        raise ConfigError(f"a salt has at most {SALT_BYTES_MAX} bytes, not {len(verifier.salt)}")
 
 
 class ScramServer:

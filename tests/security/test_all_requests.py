@@ -186,9 +186,9 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
     rpc.StageOffsetsRequest: [
         Row(
             lambda ids: rpc.StageOffsetsRequest(
-                ids.groups, 0, GROUP, "", -1, 1, 0, [rpc.GroupOffset(ids.topic, 0, 1)]
+                ids.groups, 0, GROUP, "", -1, 1, 0, [rpc.GroupOffset(ids.topic, 0, 1)], transactional_id=ID
             ),
-            (on_group(READ), on_topic(READ)),
+            (on_group(READ), on_topic(READ), on_id(WRITE)),
         )
     ],
     rpc.DeleteOffsetsRequest: [
@@ -266,7 +266,11 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
         Row(
             lambda ids: rpc_queues.SettleTasksRequest(ids.topic, GROUP, "w", []),
             (on_group(READ), on_topic(READ)),
-        )
+        ),
+        Row(
+            lambda ids: rpc_queues.SettleTasksRequest(ids.topic, GROUP, "w", [], (1, 0), transactional_id=ID),
+            (on_group(READ), on_topic(READ), on_id(WRITE)),
+        ),
     ],
     rpc_queues.DescribeQueuesRequest: [
         Row(lambda ids: rpc_queues.DescribeQueuesRequest(None, [GROUP]), (on_group(DESCRIBE),)),

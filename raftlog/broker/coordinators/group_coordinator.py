@@ -119,6 +119,8 @@ from raftlog.state.groups import (
 LEAVE_STATIC_EPOCH: Final = -2
 """A static member leaves, and may come back."""
 MEMBERS_MAX: Final = 1_000
+CLIENT_CHARS_MAX: Final = 32_767
+"""Of a member's client id, as in Kafka's protocol."""
 SESSION_TIMEOUT_MAX_MS: Final = 30 * 60_000
 REBALANCE_TIMEOUT_MAX_MS: Final = 2**31 - 1
 """Some programs process what they have polled for days."""
@@ -498,7 +500,7 @@ class GroupCoordinator:
         if request.groups is None:
             return DescribeGroupsResponse([describe_one(group, [], []) for group in machine.groups.values()])
         rows: list[GroupRow] = []
-        for group_id in request.groups:
+        for group_id in dict.fromkeys(request.groups):
             group = machine.groups.get(group_id)
             if group is not None:
                 offsets = [
@@ -522,6 +524,8 @@ def _check_instance(
     member_id, static = request.member_id, update.static.get(instance_id)
     is_joining = request.member_epoch == JOIN_EPOCH
     if static is None:
+        if len(instance_id) > CLIENT_CHARS_MAX:
+            raise ConfigError(f"an instance id has at most {CLIENT_CHARS_MAX} characters")
         if not is_joining:
             raise stale_member(request.group_id, member_id, None)
     elif static.member_id != member_id:
@@ -538,6 +542,8 @@ def _check_instance(
 def _check_heartbeat(request: GroupHeartbeatRequest) -> None:
     check_id("group", request.group_id)
     check_id("member", request.member_id)
+    if len(request.client_id) > CLIENT_CHARS_MAX:
+        raise ConfigError(f"a client id has at most {CLIENT_CHARS_MAX} characters")
     for name, value, longest in (
         ("session_timeout_ms", request.session_timeout_ms, SESSION_TIMEOUT_MAX_MS),
         ("rebalance_timeout_ms", request.rebalance_timeout_ms, REBALANCE_TIMEOUT_MAX_MS),

@@ -186,7 +186,7 @@ def fetch(machine: GroupsState, request: OffsetFetchRequest) -> OffsetFetchRespo
         UnstableOffsets: an open transaction may change them; ask again.
     """
     known = machine.offsets.get(request.group_id, {})
-    keys = list(known) if request.partitions is None else request.partitions
+    keys = known if request.partitions is None else dict.fromkeys(request.partitions)
     pending = machine.pending_keys(request.group_id)
     if pending and (request.partitions is None or not pending.isdisjoint(keys)):
         raise UnstableOffsets(f"an open transaction has offsets of group {request.group_id!r}")

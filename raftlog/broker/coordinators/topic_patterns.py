@@ -20,6 +20,9 @@ _PREFIX: Final = "re2:"
 _RESTRICTED: Final = "re2["
 _END: Final = "]:"
 _CACHED_MAX: Final = 100_000
+PATTERNS_MAX: Final = 100
+EXPRESSION_CHARS_MAX: Final = 10_000
+"""A user's request has so many expressions of this length: each is compiled, and tried on all names."""
 
 
 class InvalidPattern(ConfigError):
@@ -41,6 +44,14 @@ def pattern_of(expression: str) -> str:
     return _PREFIX + expression
 
 
+def check_expressions(expressions: Collection[str]) -> None:
+    """Raise InvalidPattern if these are too many or too long for a user's request."""
+    if len(expressions) > PATTERNS_MAX or any(len(each) > EXPRESSION_CHARS_MAX for each in expressions):
+        raise InvalidPattern(
+            f"at most {PATTERNS_MAX} regular expressions of {EXPRESSION_CHARS_MAX} characters are matched"
+        )
+
+
 def expression_of(pattern: str) -> str:
     """The expression of a subscription."""
     if pattern.startswith(_RESTRICTED):
@@ -49,7 +60,7 @@ def expression_of(pattern: str) -> str:
 
 
 def restrict(
-    topics: Iterable[str], names: Collection[str], is_visible: Callable[[str], bool] | None
+    topics: Collection[str], names: Collection[str], is_visible: Callable[[str], bool] | None
 ) -> tuple[str, ...]:
     """The subscription of a member who may see some topics only.
 
@@ -61,6 +72,8 @@ def restrict(
     Raises:
         InvalidPattern.
     """
+    if is_visible is not None:
+        check_expressions([expression_of(each) for each in topics if is_pattern(each)])
     return tuple(
         sorted({_restrict(each, names, is_visible) if is_pattern(each) else each for each in topics})
     )

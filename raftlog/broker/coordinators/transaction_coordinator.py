@@ -109,6 +109,8 @@ EPOCH_MAX: Final = 32_766
 """The last epoch that a producer gets, before a new producer id. Epochs are int16, so one more is left for
 fencing."""
 TRANSACTION_TIMEOUT_MS_MAX: Final = 15 * 60_000
+GROUPS_MAX: Final = 1_000
+"""In one transaction. Each change of it is logged with all of them."""
 ABORT_SCAN_MS: Final = 10_000
 """How often a leader looks for transactions that have timed out."""
 
@@ -265,6 +267,7 @@ class TransactionCoordinator:
         all_groups = tuple(dict.fromkeys((*old.groups, *groups)))
         if (all_partitions, all_groups) == (old.partitions, old.groups):
             return Decision()
+        check_groups(all_groups)
         new = self._changed(
             old,
             now_ms,
@@ -589,6 +592,14 @@ class TransactionCoordinator:
             for each in state.transactions.values()
             if each.phase is not Phase.ONGOING and not each.is_ending and each.update_ms <= before_ms
         ]
+
+
+def check_groups(groups: Collection[str]) -> None:
+    """Raise ConfigError if these are no groups of one transaction."""
+    if len(groups) > GROUPS_MAX or any(len(name) > ID_LENGTH_MAX for name in groups):
+        raise ConfigError(
+            f"a transaction has at most {GROUPS_MAX} groups, each of at most {ID_LENGTH_MAX} characters"
+        )
 
 
 def _put(transaction: Transaction) -> PutTransaction:

@@ -31,6 +31,7 @@ from raftlog.broker.coordinators.transaction_coordinator import (
     NeedsProducerId,
     Participants,
     TransactionCoordinator,
+    check_groups,
     is_marker_done,
 )
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, internal_topic, partition_of
@@ -655,7 +656,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         known = self.machine.transactions
         if request.transactional_ids is None:
             return DescribeTransactionsResponse([_transaction_row(each) for each in known.values()])
-        found = [known[name] for name in request.transactional_ids if name in known]
+        found = [known[name] for name in dict.fromkeys(request.transactional_ids) if name in known]
         return DescribeTransactionsResponse([_transaction_row(each) for each in found])
 
 
@@ -707,6 +708,7 @@ def _all_partitions(request: EnlistRequest | EndTransactionRequest) -> tuple[Tar
 
 def _check_participants(image: MetadataState, partitions: Iterable[Target], groups: Sequence[str]) -> None:
     """Raise unless these partitions and groups can take part in a transaction."""
+    check_groups(groups)
     for topic_id, partition in partitions:
         topic = image.topic_by_id(topic_id)
         if topic is None or not 0 <= partition < len(topic.partitions):

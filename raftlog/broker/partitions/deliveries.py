@@ -21,10 +21,12 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from heapq import heappop, heappush
+from itertools import chain
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftlog.broker.partitions.key_order import KeyOrder
 from raftlog.broker.partitions.record_replica import RecordReplica
+from raftlog.broker.partitions.time_limits import OUTDATED_MAX, TimeLimits
 from raftlog.broker.replication.replica import Done
 from raftlog.errors import Busy, DamagedData, RaftlogError, TaskLost
 from raftlog.net.rpc import CommittedBefore
@@ -47,12 +49,12 @@ CLAIM_MS_MAX: Final = 30_000
 """It waits no longer than this, even if some still do."""
 GAPS_MAX: Final = 100_000
 """With so many gaps between finished tasks, and tasks that have failed, only the oldest ones are given
-out."""
+out. With twice as many, the first failure of further tasks is not counted."""
+FILL_MAX: Final = 10_000
+"""So many tasks a worker gets beyond those that it wants, because they are in the same batch."""
 _READ_BYTES: Final = 256 << 10
 _COUNTED_MAX: Final = 10_000
 _TIMER_S_MAX: Final = 3600.0
-_OUTDATED_MAX: Final = 1_000
-"""So many times of tasks that have ended, and as many as are needed, may wait until they come."""
 _KIND_AT: Final = 12
 
 
@@ -111,6 +113,9 @@ class QueueNews(Protocol):
     def lost(self, worker: str, partition: int, tasks: Runs) -> None:
         """These are not the worker's any more."""
 
+    def count_of_lost(self, worker: str, tasks: int) -> int:
+        """Of how many of so many tasks that a worker has lost the attempt is counted."""
+
 
 class Deliveries:
     """The tasks of one queue in one partition, during one leadership.
@@ -163,12 +168,11 @@ class Deliveries:
         self.keys: KeyOrder | None = None
         self._paused: dict[int, int] = {}
         """Offset -> when it may be given out."""
-        self._limits: dict[int, int] = {}
-        """Offset -> when its worker loses it."""
+        self._limits = TimeLimits()
         self._cancelling = Runs()
         """Those of ``_in_transactions`` that are finished by somebody who does not have them."""
         self._due: list[tuple[int, int]] = []
-        """(time, offset) of both; outdated ones are ignored."""
+        """(time, offset) of pauses; outdated ones are ignored."""
         self._timer: asyncio.TimerHandle | None = None
         self._settling = Runs()
         self._returning: dict[int, tuple[int, int]] = {}
@@ -296,7 +300,7 @@ class Deliveries:
             if taken:
                 found = found.without(taken)
         if keys is not None:
-            found = Runs.of(offset for offset in found.offsets() if keys.may_begin(offset))
+            found.subtract(keys.waiting_among(found))
         for offset in _among(paused, found):
             found.remove(offset, offset + 1)
         self._free.update(found)
@@ -430,7 +434,7 @@ class Deliveries:
 
     def _pick_rest(self, picked: Runs, last: Buffer, attempts_max: int) -> Runs:
         """Take the free tasks behind these that are in the last batch, too."""
-        start, end = picked.end, batch_fields(last, 0)[0]
+        start, end = picked.end, min(batch_fields(last, 0)[0], picked.end + FILL_MAX)
         if start >= end or self._find_suspect(start - 1, start, attempts_max) is not None:
             return Runs()
         suspect = self._find_suspect(start, end, attempts_max)
@@ -511,8 +515,7 @@ class Deliveries:
     def _release(self, tasks: Runs) -> None:
         """Nobody has these tasks any more."""
         self._leased.subtract(tasks)
-        for offset in _among(self._limits, tasks):
-            del self._limits[offset]
+        self._limits.remove(tasks)
         self._offer(tasks)
         self._news.wake()
 
@@ -528,27 +531,27 @@ class Deliveries:
         Raises:
             ValueError: these are no sets of offsets.
         """
-        queue, lost = self._queue, Runs()
-        end = self._replica.machine.next_offset
+        queue, end = self._queue, self._replica.machine.next_offset
         own = self.leases.get(worker, Runs())
+        ranges: dict[int, list[tuple[int, int]]] = {}
         for attempt, packed in held:
-            tasks = Runs.unpack(packed)
-            lost.update(Runs(tasks.within(end, OFFSET_MAX)))
-            tasks = Runs(tasks.within(queue.start, end)).without(queue.done).without(own)
-            refused = tasks.common(self._leased)
-            if attempt == 1:
-                refused.update(Runs.of(_among(queue.returned, tasks)))
-            else:
-                refused.update(
-                    Runs.of(each for each in tasks.offsets() if queue.attempts(each) != attempt - 1)
-                )
-            lost.update(refused)
-            claimed = tasks.without(refused)
-            if claimed:
-                self.leases.setdefault(worker, own).update(claimed)
-                self._leased.update(claimed)
-                self._free.subtract(claimed)
-                self._limit(claimed, limit_ms)
+            ranges.setdefault(attempt, []).extend(Runs.unpack(packed))
+        by_attempt = {attempt: Runs(sorted(each)) for attempt, each in ranges.items()}
+        named = Runs(sorted(chain.from_iterable(ranges.values())))
+        tasks = Runs(named.within(queue.start, end)).without(queue.done).without(own)
+        failed = _among(queue.returned, tasks)
+        claimed = tasks.common(by_attempt.get(1, Runs())).without(Runs.of(failed))
+        claimed.update(
+            Runs.of(each for each in failed if each in by_attempt.get(queue.attempts(each) + 1, ()))
+        )
+        claimed = claimed.without(self._leased)
+        lost = tasks.without(claimed)
+        lost.update(Runs(named.within(end, OFFSET_MAX)))
+        if claimed:
+            self.leases.setdefault(worker, own).update(claimed)
+            self._leased.update(claimed)
+            self._free.subtract(claimed)
+            self._limit(claimed, limit_ms)
         now_ms = self._replica.host.now_ms()
         if self._claims_below:
             self._claims_end = min(now_ms + CLAIM_MS, self._claims_end_max)
@@ -561,16 +564,19 @@ class Deliveries:
             return
         self.flush()
         if has_begun:
-            self._count_attempts(tasks, LOST_WORKER, attempts_max)
+            self._count_attempts(worker, tasks, LOST_WORKER, attempts_max)
         self._release(tasks)
 
-    def _count_attempts(self, tasks: Runs, reason: str, attempts_max: int) -> None:
+    def _count_attempts(self, worker: str, tasks: Runs, reason: str, attempts_max: int) -> None:
         """Log that these tasks were not finished by whoever had them. Nobody waits for that."""
         queue = self._queue
         failed = tasks.without(queue.done).without(queue.staged)
         failed = Runs(failed.within(queue.start, OFFSET_MAX))
-        self._suspects.update(failed)
         self._news.ended.failed[reason] += failed.size
+        if queue.run_count >= 2 * GAPS_MAX:
+            failed = Runs.of(_among(queue.returned, failed))
+        failed = failed.first(self._news.count_of_lost(worker, failed.size))
+        self._suspects.update(failed)
         spent = self._spent(failed, attempts_max)
         returned = tuple((each, queue.attempts(each) + 1, 0) for each in failed.without(spent).offsets())
         if returned or spent:
@@ -690,7 +696,7 @@ class Deliveries:
                 refused.add(offset, offset + 1)
                 continue
             known = queue.attempts(offset)
-            if failed > known:
+            if failed > known and (known or queue.run_count < 2 * GAPS_MAX):
                 counted[offset] = known + 1, delay_ms
             self._suspects.remove(offset, offset + 1)
             self._free.remove(offset, offset + 1)
@@ -765,9 +771,9 @@ class Deliveries:
         self._leased.subtract(done)
         self._free.subtract(done)
         self._suspects.subtract(done)
-        for times in (self._paused, self._limits):
-            for offset in _among(times, done):
-                del times[offset]
+        self._limits.remove(done)
+        for offset in _among(self._paused, done):
+            del self._paused[offset]
         if self.keys is not None:
             first = self.keys.finish(done)
             if first:
@@ -864,10 +870,7 @@ class Deliveries:
         """Let a worker have these tasks for no longer than this; 0: there is no limit."""
         if not limit_ms or not tasks:
             return
-        ends_ms = self._replica.host.now_ms() + limit_ms
-        for offset in tasks.offsets():
-            self._limits[offset] = ends_ms
-            heappush(self._due, (ends_ms, offset))
+        self._limits.set(tasks, self._replica.host.now_ms() + limit_ms)
         self._set_timer()
 
     def _pause(self, offset: int, due_ms: int) -> None:
@@ -880,10 +883,9 @@ class Deliveries:
 
     def _set_timer(self) -> None:
         """Look again when the next time comes."""
-        if len(self._due) > 2 * (len(self._paused) + len(self._limits)) + _OUTDATED_MAX:
-            known = (*self._paused.items(), *self._limits.items())
-            self._due = sorted((due_ms, offset) for offset, due_ms in known)
-        next_ms = self._due[0][0] if self._due else OFFSET_MAX
+        if len(self._due) > 2 * len(self._paused) + OUTDATED_MAX:
+            self._due = sorted((due_ms, offset) for offset, due_ms in self._paused.items())
+        next_ms = min(self._due[0][0] if self._due else OFFSET_MAX, self._limits.next_ms or OFFSET_MAX)
         if self._claims_below:
             next_ms = min(next_ms, self._claims_end)
         if self._timer is not None:
@@ -897,15 +899,12 @@ class Deliveries:
         now_ms = self._replica.host.now_ms()
         if self._claims_below and now_ms >= self._claims_end:
             self._claims_below = 0
-        free, overdue = Runs(), Runs()
+        free, overdue = Runs(), self._limits.take_overdue(now_ms)
         while self._due and self._due[0][0] <= now_ms:
             due_ms, offset = heappop(self._due)
             if self._paused.get(offset) == due_ms:
                 del self._paused[offset]
                 free.add(offset, offset + 1)
-            elif self._limits.get(offset) == due_ms:
-                del self._limits[offset]
-                overdue.add(offset, offset + 1)
         try:
             self._offer(free)
             for worker, tasks in list(self.leases.items()) if overdue else ():
@@ -927,7 +926,7 @@ class Deliveries:
         if not own:
             del self.leases[worker]
         self._news.lost(worker, self.partition, tasks)
-        self._count_attempts(tasks, TIME_LIMIT, self._attempts_max.get(worker, 0))
+        self._count_attempts(worker, tasks, TIME_LIMIT, self._attempts_max.get(worker, 0))
         self._release(tasks)
 
     # -- describe --------------------------------------------------------------------------------------------

@@ -52,15 +52,22 @@ class KeyOrder:
         key = self._keys.get(offset)
         return key is None or self._lines[key][0] == offset
 
+    def waiting_among(self, tasks: Runs) -> Runs:
+        """Those of the tasks that wait for another one."""
+        return Runs.of(offset for offset in self._among(tasks) if not self.may_begin(offset))
+
+    def _among(self, tasks: Runs) -> list[int]:
+        """Those of the tasks that may stand in a line."""
+        known = self._keys
+        return (
+            list(tasks.offsets()) if tasks.size <= len(known) else [each for each in known if each in tasks]
+        )
+
     def finish(self, tasks: Runs) -> Runs:
         """These tasks are finished. Returns those that are the first of their lines now."""
         first = Runs()
-        known = self._keys
-        ended = (
-            list(tasks.offsets()) if tasks.size <= len(known) else [each for each in known if each in tasks]
-        )
-        for offset in ended:
-            key = known.pop(offset, None)
+        for offset in self._among(tasks):
+            key = self._keys.pop(offset, None)
             if key is None:
                 continue
             line = self._lines[key]

@@ -24,8 +24,10 @@ from raftlog.broker.requests.fetch_sessions import FetchSessions
 from raftlog.broker.requests.offsets import list_offsets
 from raftlog.broker.requests.permissions import PERMISSIONS, ROLES, Needs, PerPartition, UserAccess
 from raftlog.broker.requests.produce import BatchAnswer, answer_batch, split_batches
+from raftlog.broker.requests.producer_claims import ProducerClaim, ProducerClaims
 from raftlog.broker.requests.queue_requests import QueueRequests
-from raftlog.broker.requests.replies import answer, answer_with
+from raftlog.broker.requests.replies import answer, answer_with, failing
+from raftlog.broker.requests.request_size import check_size
 from raftlog.broker.requests.security_requests import SecurityRequests
 from raftlog.broker.requests.status import broker_row, broker_rows, out_of_service_rows, replica_row
 from raftlog.errors import Busy, ConfigError, ProtocolError, RaftlogError
@@ -46,6 +48,7 @@ from raftlog.net.rpc_repair import (
 )
 from raftlog.net.server import Reply, ServerConnection
 from raftlog.security.acls import Operation, Resource
+from raftlog.security.users import Client
 from raftlog.state.command import UnknownCommand
 from raftlog.state.metadata_commands import AddBroker, CreateTopic
 from raftlog.version import software_version
@@ -120,6 +123,11 @@ class RequestDispatcher:
         broker = self._broker
         return TopicRows(lambda: broker.image.topics, broker.leaders, broker.replicas.by_id)
 
+    @cached_property
+    def _claims(self) -> ProducerClaims:
+        """Made with the first claim."""
+        return ProducerClaims(self._broker.access, self._broker.enlistments)
+
     # -- Handler ---------------------------------------------------------------------------------------------
 
     def on_open(self, connection: ServerConnection) -> None:
@@ -153,6 +161,7 @@ class RequestDispatcher:
         self, connection: ServerConnection, request: rpc.Request[Any], payload: memoryview, reply: Reply
     ) -> None:
         """Serve a request as far as the user has the permissions for it."""
+        check_size(request)
         rule = PERMISSIONS.get(type(request))
         if isinstance(rule, PerPartition):
             find = partial(self._find_permitted, connection, rule.operation)
@@ -163,6 +172,22 @@ class RequestDispatcher:
             self.serve(request, payload, reply)
         else:
             request, reply = rule.admit(self._access_of(connection), request, reply)
+            claim = rule.claim(request)
+            if claim is None:
+                self.serve(request, payload, reply)
+            else:
+                self._broker.spawn(self._serve_if_true(connection.client, claim, request, payload, reply))
+
+    async def _serve_if_true(
+        self,
+        client: Client,
+        claim: ProducerClaim,
+        request: rpc.Request[Any],
+        payload: memoryview,
+        reply: Reply,
+    ) -> None:
+        with failing(reply):
+            await self._claims.confirm(client, claim)
             self.serve(request, payload, reply)
 
     def _access_of(self, connection: ServerConnection) -> UserAccess:
@@ -261,8 +286,9 @@ class RequestDispatcher:
     ) -> None:
         broker = self._broker
         try:
+            check_size(message)
             batches = split_batches(message, payload)
-        except ProtocolError as error:
+        except (ConfigError, ProtocolError) as error:
             logger.warning("broker %d drops unacknowledged batches: %s", broker.broker_id, error)
             return
         for to, batch in zip(message.partitions, batches, strict=True):
@@ -340,7 +366,7 @@ class RequestDispatcher:
             topics = list(image.topics.values())
         else:
             topics = []
-            for name in request.topics:
+            for name in dict.fromkeys(request.topics):
                 topic = image.topics.get(name)
                 if topic is None:
                     unknown.append(name)
@@ -515,13 +541,6 @@ async def _reply_with_bytes(
     reply: Reply, work: Callable[[], Coroutine[Any, Any, tuple[rpc.Struct, bytes]]]
 ) -> None:
     """Answer a broker whose replica lacks these bytes. If this fails, it asks another broker."""
-    try:
+    with failing(reply):
         answer, data = await work()
-    except RaftlogError as error:
-        reply.fail(error)
-    except Exception as bug:  # any bug: answered, and raised again
-        # a request of this broker itself has no timeout
-        reply.fail(RaftlogError(f"internal error of the broker: {bug!r}"))
-        raise
-    else:
         reply.ok(answer, (data,))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol
@@ -43,8 +44,17 @@ async def list_offsets(
 ) -> rpc.ListOffsetsResponse:
     """Answer all queries of a request. ``find`` returns a partition's replica on this broker, or raises why
     there is no answer."""
-    answers = (_answer_query(host, query, request.isolation, find) for query in request.queries)
-    return rpc.ListOffsetsResponse(list(await asyncio.gather(*answers)))
+    searching = defaultdict[tuple[bytes, int], asyncio.Lock](asyncio.Lock)
+
+    async def answer(query: rpc.OffsetQuery) -> rpc.OffsetAnswer:
+        if query.timestamp_ms in (rpc.OFFSET_EARLIEST, rpc.OFFSET_LATEST):
+            return await _answer_query(host, query, request.isolation, find)
+        async with searching[query.topic_id, query.partition]:  # each search holds a batch in memory
+            return await _answer_query(host, query, request.isolation, find)
+
+    queries = dict.fromkeys(request.queries)
+    found = dict(zip(queries, await asyncio.gather(*map(answer, queries)), strict=True))
+    return rpc.ListOffsetsResponse([found[query] for query in request.queries])
 
 
 async def _answer_query(

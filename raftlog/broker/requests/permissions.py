@@ -7,6 +7,10 @@ secret are no users, and may do everything.
   Otherwise the whole request is.
 - A list leaves out what the user may not see. Who asks for it by name is refused, whether it exists or not.
 - A request without a row is refused.
+- A request that names a producer without its coordinator hearing of it has a ``claim``, which is confirmed
+  first (``producer_claims``).
+
+``docs/REQUESTS.md`` says of each request whose identity it names, what its numbers cost and what it leaves.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from msgspec.structs import replace
 from raftlog.broker.coordinators.topic_patterns import is_pattern, restrict
 from raftlog.broker.metadata.access import AccessControl
 from raftlog.broker.metadata.internal_topics import COORDINATOR_TOPICS, GROUPS_TOPIC
+from raftlog.broker.requests.producer_claims import ProducerClaim
 from raftlog.errors import PermissionDenied, RaftlogError, UnknownReplica
 from raftlog.net import rpc
 from raftlog.net import rpc_archive as archive
@@ -35,6 +40,7 @@ from raftlog.net.server import Reply, ServerConnection
 from raftlog.security.acls import ANY_NAME, CLUSTER_NAME, Operation, Resource
 from raftlog.security.users import Client, User
 from raftlog.state.metadata import MetadataState
+from raftlog.state.transactions import Identity
 
 READ: Final = Operation.READ
 WRITE: Final = Operation.WRITE
@@ -220,6 +226,23 @@ def _coordinator_topics(user: UserAccess, request: rpc.MetadataRequest) -> None:
             user.check_somewhere(DESCRIBE, kind)
 
 
+def _offsets_of_partitions(
+    user: UserAccess, request: rpc.OffsetCommitRequest | rpc.StageOffsetsRequest
+) -> None:
+    """A group keeps its offsets for days, so who is no member commits none for partitions that it has made
+    up. Members commit only for their own ones."""
+    if request.member_id != rpc.NO_MEMBER:
+        return
+    for each in request.offsets:
+        topic = user.image.topic_by_id(each.topic_id)
+        if topic is None and each.topic_id in user.image.deletions:
+            topic = user.image.deletions[each.topic_id][1]
+        if topic is None or each.partition >= len(topic.partitions):
+            raise UnknownReplica(
+                f"partition {each.partition} of topic {each.topic_id.hex()} is not known here"
+            )
+
+
 def _own_password_or(other: Need) -> Need:
     """Nothing for users who exist and give themselves another password. Everything else needs ``other``."""
 
@@ -229,6 +252,21 @@ def _own_password_or(other: Need) -> Need:
             other(user, request)
 
     return check
+
+
+# -- which producer a request names -------------------------------------------------------------------------
+
+
+def _producer_of_offsets(request: rpc.StageOffsetsRequest) -> ProducerClaim:
+    identity = Identity(request.producer_id, request.producer_epoch)
+    return ProducerClaim(request.transactional_id, identity, groups=(request.group_id,))
+
+
+def _producer_of_tasks(request: queues.SettleTasksRequest) -> ProducerClaim | None:
+    if request.producer is None:
+        return None
+    partitions = [(request.topic_id, row.partition) for row in request.partitions]
+    return ProducerClaim(request.transactional_id, Identity(*request.producer), partitions)
 
 
 # -- what is changed in a request ----------------------------------------------------------------------------
@@ -416,16 +454,19 @@ class Needs:
         needs: raise PermissionDenied.
         change: returns the request as it is served.
         show: returns the answer without what the user may not see.
+        claim: returns what the request says of a transaction, which has to be true.
     """
 
-    __slots__ = ("_change", "_needs", "_show")
+    __slots__ = ("_change", "_needs", "_show", "claim")
 
     def __init__(
         self,
         *needs: Need,
         change: Callable[[UserAccess, Any], Any] | None = None,
         show: Callable[[UserAccess, Any, Any], Any] | None = None,
+        claim: Callable[[Any], ProducerClaim | None] = lambda request: None,
     ) -> None:
+        self.claim: Final = claim
         self._needs = needs
         self._change = change
         self._show = show
@@ -505,14 +546,14 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
         only_if(lambda request: request.member_epoch != rpc.LEAVE_EPOCH, _subscribed_topics),
         change=_resolve_patterns,
     ),
-    rpc.OffsetCommitRequest: Needs(group(READ), topics(READ, "offsets")),
+    rpc.OffsetCommitRequest: Needs(group(READ), topics(READ, "offsets"), _offsets_of_partitions),
     rpc.OffsetFetchRequest: Needs(group(DESCRIBE), topics(DESCRIBE, "partitions"), show=_shown_offsets),
     rpc.DescribeGroupsRequest: Needs(named(DESCRIBE, Resource.GROUP, "groups"), show=_shown_groups),
     rpc.DeleteGroupRequest: Needs(group(DELETE)),
     rpc.DeleteOffsetsRequest: Needs(group(DELETE), topics(READ, "partitions")),
     # queues
     queues.TakeTasksRequest: Needs(group(READ), partition(READ)),
-    queues.SettleTasksRequest: Needs(group(READ), partition(READ)),
+    queues.SettleTasksRequest: Needs(group(READ), partition(READ), claim=_producer_of_tasks),
     queues.DescribeQueuesRequest: Needs(named(DESCRIBE, Resource.GROUP, "groups"), show=_shown_queues),
     queues.AlterQueueRequest: Needs(
         only_if(lambda request: request.action == queues.DELETE, group(DELETE)),
@@ -527,7 +568,9 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
         topics(READ, "queues"),
         named(READ, Resource.GROUP, "groups"),
     ),
-    rpc.StageOffsetsRequest: Needs(group(READ), topics(READ, "offsets")),
+    rpc.StageOffsetsRequest: Needs(
+        group(READ), topics(READ, "offsets"), _offsets_of_partitions, claim=_producer_of_offsets
+    ),
     txn.EndTransactionRequest: Needs(transaction(WRITE), change=_begin_next),
     txn.DescribeTransactionsRequest: Needs(
         named(DESCRIBE, Resource.TRANSACTIONAL_ID, "transactional_ids"), show=_shown_transactions

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -15,6 +15,7 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.replica import Done
 from raftlog.broker.replication.wire_error import wire_error
 from raftlog.broker.requests import truncation_check
+from raftlog.broker.requests.queue_rights import QueueRights
 from raftlog.broker.requests.replies import answer, answer_with
 from raftlog.errors import (
     Busy,
@@ -29,17 +30,20 @@ from raftlog.errors import (
     UnknownReplica,
 )
 from raftlog.names import ID_LENGTH_MAX
-from raftlog.net.rpc import Empty, FetchPartition
+from raftlog.net.rpc import FetchPartition
 from raftlog.net.rpc_cluster import OFFSET_END
 from raftlog.net.rpc_queues import (
     DELETE,
+    FINISHED,
     MOVE,
     NO_WORKER,
     OPEN,
     WAITING,
     AlterQueueRequest,
+    AlterQueueResponse,
     DescribeQueuesRequest,
     DescribeQueuesResponse,
+    HeldTasks,
     QueueRow,
     SettledPartition,
     SettledTasks,
@@ -51,8 +55,9 @@ from raftlog.net.rpc_queues import (
 from raftlog.net.server import Reply
 from raftlog.record.frame import FrameHeader
 from raftlog.record.runs import OFFSET_MAX, Runs
+from raftlog.security.reserve import is_reserved
 from raftlog.state.command import needs_upgrade
-from raftlog.state.queues import Command, DeleteQueue, OpenQueue, QueueState
+from raftlog.state.queues import QUEUES_MAX, Command, DeleteQueue, OpenQueue, QueueState
 from raftlog.state.transactions import Identity
 
 _WORKER_CHARS_MAX: Final = 100
@@ -94,17 +99,18 @@ class QueueRequests:
         if topic.internal:
             raise InvalidTopic(f"topic {topic.name!r} is internal: it holds no tasks")
 
+    def _rights(self, reply: Reply) -> QueueRights:
+        connection = reply.connection
+        return QueueRights(self._broker.access, None if connection is None else connection.client)
+
     # -- workers ---------------------------------------------------------------------------------------------
 
     def _take(self, request: TakeTasksRequest, payload: memoryview, reply: Reply) -> None:
         self._check(request.topic_id, request.group_id, request.worker)
         if request.worker == NO_WORKER:
             raise ConfigError("a worker has an id")
-        held = [
-            (row.partition, _unpack(packed), row.newest_term)
-            for row in request.held
-            for _, packed in row.tasks
-        ]
+        _check_once(request.held)
+        held = [(row.partition, _named(row), row.newest_term) for row in request.held]
         doubtful = [each for each in held if self._may_be_truncated(request.topic_id, *each)]
         if doubtful:
             self._broker.spawn(self._take_after_check(request, reply, doubtful))
@@ -131,7 +137,7 @@ class QueueRequests:
         if not 0 <= request.limit_ms <= _DELAY_MS_MAX:
             request = replace(request, limit_ms=min(max(request.limit_ms, 0), _DELAY_MS_MAX))
         queue = self._broker.queues.queue(request.topic_id, request.group_id)
-        queue.take(request, reply, bytes_max, lost)
+        queue.take(request, reply, bytes_max, lost, self._rights(reply))
 
     def _may_be_truncated(self, topic_id: bytes, partition: int, tasks: Runs, term: int) -> bool:
         """Whether the log may have other records now where these tasks were."""
@@ -144,6 +150,7 @@ class QueueRequests:
     def _settle(self, request: SettleTasksRequest, payload: memoryview, reply: Reply) -> None:
         self._check(request.topic_id, request.group_id, request.worker)
         rows = request.partitions
+        _check_once(rows)
         answers = [SettledPartition()] * len(rows)
         left = len(rows)
 
@@ -168,8 +175,7 @@ class QueueRequests:
         replica = self._broker.replicas.partition(request.topic_id, row.partition)
         replica.check_leading().queues.queue(request.group_id)
         named = _unpack(row.done)
-        for offset, _, _ in row.returned:
-            named.add(max(offset, 0), min(offset, OFFSET_MAX - 1) + 1)
+        named.update(Runs.of(sorted(offset for offset, _, _ in row.returned if 0 <= offset < OFFSET_MAX)))
         if self._may_be_truncated(request.topic_id, row.partition, named, row.newest_term):
             self._broker.spawn(self._settle_after_check(replica, request, row, named, answered))
         else:
@@ -239,7 +245,7 @@ class QueueRequests:
 
         returned = [
             (offset, failed, min(max(delay_ms, 0), _DELAY_MS_MAX))
-            for offset, failed, delay_ms in row.returned
+            for offset, failed, delay_ms in sorted(row.returned)
             if offset not in lost
         ]
         queue.settle(request.worker, done, returned, settled)
@@ -265,20 +271,23 @@ class QueueRequests:
         ]
 
     def _find_queues(self, request: DescribeQueuesRequest) -> list[tuple[PartitionReplica, str]]:
+        topics, groups = set(request.topics or ()), set(request.groups or ())
         return [
             (replica, group)
             for replica in list(self._broker.replicas)
             if isinstance(replica, PartitionReplica)
             and replica.staged is not None
-            and (request.topics is None or replica.log.spec.topic_id in request.topics)
+            and (request.topics is None or replica.log.spec.topic_id in topics)
             for group in list(replica.machine.queues.by_group)
-            if request.groups is None or group in request.groups
+            if request.groups is None or group in groups
         ]
 
     async def _rows(self, request: DescribeQueuesRequest) -> DescribeQueuesResponse:
         found = self._find_queues(request)
-        if request.tasks:  # thousands may ask for theirs: look at nothing else
-            asked = {partition for partition, _ in request.tasks}
+        asked: dict[int, list[int]] = {}
+        for partition, offset in request.tasks:
+            asked.setdefault(partition, []).append(offset)
+        if asked:  # thousands may ask for theirs: look at nothing else
             found = [each for each in found if each[0].log.spec.partition in asked]
         confirmed = await asyncio.gather(
             *map(self._catch_up, dict.fromkeys(replica for replica, _ in found)), return_exceptions=True
@@ -293,14 +302,14 @@ class QueueRequests:
                 continue  # another broker answers for it
             with suppress(NotLeader):
                 deliveries = self._broker.queues.deliveries(replica, group)
-                if deliveries is not None:
-                    await deliveries.look_at_end()
+                if deliveries is None:
+                    continue  # it is being deleted
+                await deliveries.look_at_end()
                 oldest_ms = -1 if request.tasks else await _age_of_oldest(replica, queue)
                 rows.append(self._row(replica, group, queue, oldest_ms))
                 tasks += [
                     self._task_row(replica, group, queue, offset)
-                    for partition, offset in request.tasks
-                    if partition == replica.log.spec.partition
+                    for offset in asked.get(replica.log.spec.partition, ())
                 ]
         return DescribeQueuesResponse(rows, tasks)
 
@@ -342,11 +351,7 @@ class QueueRequests:
         if not 0 <= offset < replica.machine.next_offset:
             return TaskRow(replica.log.spec.partition, offset, "", 0)
         known = replica.queues.get(group)
-        state = WAITING if known is None and not queue.is_done(offset) else ""
-        if not state:
-            deliveries = known or self._broker.queues.deliveries(replica, group)
-            assert deliveries is not None, "its queue is committed"
-            state = deliveries.state_of(offset)
+        state = FINISHED if queue.is_done(offset) else WAITING if known is None else known.state_of(offset)
         return TaskRow(replica.log.spec.partition, offset, state, queue.attempts(offset))
 
     def _alter(self, request: AlterQueueRequest, payload: memoryview, reply: Reply) -> None:
@@ -354,22 +359,29 @@ class QueueRequests:
         replica = self._broker.replicas.partition(request.topic_id, request.partition)
         staged, group = replica.check_leading(), request.group_id
         start = staged.next_offset if request.start == OFFSET_END else request.start
+        rights = self._rights(reply)
+        keeps = request.keeps and rights.may_keep(replica.log.spec.topic)
         command: Command
         if request.action == DELETE:
             command = DeleteQueue(group)
         elif request.action in (OPEN, MOVE):
-            command = OpenQueue(group, start, keeps=request.keeps, moves=request.action == MOVE)
+            command = OpenQueue(group, start, keeps=keeps, moves=request.action == MOVE)
         else:
             raise ConfigError(f"a queue can be opened, moved or deleted, not {request.action!r}")
         known = staged.queues.by_group.get(group)
+        if known is None and request.action != DELETE:
+            rights.check_room(replica)
+            if request.leaves_reserve and is_reserved(len(staged.queues.by_group), QUEUES_MAX):
+                raise ConfigError(f"{replica.name} has nearly {QUEUES_MAX} queues", hint="delete some")
+        response = AlterQueueResponse(keeps or (known is not None and known.keeps))
         refusal = staged.check_command(command)
         if known is not None and request.action != OPEN:
             refusal = refusal or self._refuse_in_use(replica, group, request.action)
 
         def done(_: Any, error: RaftlogError | None) -> None:
-            answer(reply, Empty(), error)
+            answer(reply, response, error)
 
-        is_open = known is not None and known.keeps >= request.keeps
+        is_open = known is not None and known.keeps >= keeps
         if refusal is not None or (request.action == OPEN and is_open):
             replica.reply_when_confirmed(None, refusal, done)
             return
@@ -391,6 +403,19 @@ class QueueRequests:
             members=members,
             hint="stop them first",
         )
+
+
+def _check_once(rows: Sequence[HeldTasks | SettledTasks]) -> None:
+    """Each row may cost as much as its queue has gaps."""
+    if len(rows) > 1 and len({row.partition for row in rows}) < len(rows):
+        raise ConfigError("a worker names a partition twice")
+
+
+def _named(row: HeldTasks) -> Runs:
+    try:
+        return row.named()
+    except ValueError as error:
+        raise ConfigError(f"a worker names no set of offsets: {error}") from error
 
 
 def _unpack(packed: Any) -> Runs:

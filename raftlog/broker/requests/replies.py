@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from raftlog.errors import RaftlogError
@@ -21,8 +22,15 @@ def answer(reply: Reply, result: Any, error: RaftlogError | None) -> None:
 async def answer_with(reply: Reply, work: Callable[[], Coroutine[Any, Any, Struct]]) -> None:
     """Answer with what ``work`` returns, or with its error. ``work`` is called here and not by the caller,
     because a task that is cancelled before it starts would leave a coroutine that is never awaited."""
-    try:
+    with failing(reply):
         reply.ok(await work())
+
+
+@contextmanager
+def failing(reply: Reply) -> Iterator[None]:
+    """Answer with the error that a task raises in this block."""
+    try:
+        yield
     except RaftlogError as error:
         reply.fail(error)
     except Exception as bug:  # any bug: answered, and raised again

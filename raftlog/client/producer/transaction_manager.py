@@ -455,7 +455,16 @@ class TransactionManager:
 
         def request(place: PartitionView, member_id: str, epoch: int, order: int) -> StageOffsetsRequest:
             return StageOffsetsRequest(
-                place.topic_id, place.index, member.group, member_id, epoch, *identity, offsets, before, order
+                place.topic_id,
+                place.index,
+                member.group,
+                member_id,
+                epoch,
+                *identity,
+                offsets,
+                before,
+                order,
+                self.transactional_id,
             )
 
         await member.call(request, timeout=timeout)
@@ -511,7 +520,13 @@ class TransactionManager:
         async def settle(index: int) -> None:
             each = SettledTasks(index, tasks[index].tasks, newest_term=tasks[index].newest_term)
             request = SettleTasksRequest(
-                views[index].topic_id, owner.group, owner.worker, [each], (identity[0], identity[1]), before
+                views[index].topic_id,
+                owner.group,
+                owner.worker,
+                [each],
+                (identity[0], identity[1]),
+                before,
+                self.transactional_id,
             )
             try:
                 await self._cluster.call_leader(views[index], request, timeout=timeout)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.broker.partitions import deliveries
+from raftlog.broker.partitions import deliveries, time_limits
 from raftlog.broker.partitions.deliveries import CLAIM_MS
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.task_queues import BROKEN_SESSION_MS, SILENT_SESSION_MS, TaskQueue
@@ -643,14 +643,14 @@ def test_a_time_limit_holds_under_the_next_leader(world: World) -> None:
 
 
 def test_finished_tasks_leave_no_time_limits(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(deliveries, "_OUTDATED_MAX", 5)
+    monkeypatch.setattr(time_limits, "OUTDATED_MAX", 5)
     leader = world.leader()
     put(world, leader, 60, size=60)
     ann = Worker(world, leader, "ann", limit_ms=3_600_000)
     for offset in range(59):
         assert ann.take().taken == [offset]
         assert ann.settle(offset) == []
-    assert len(world.replica(leader).queues[GROUP]._due) < 10
+    assert len(world.replica(leader).queues[GROUP]._limits) < 10
     ann = Worker(world, leader, "ann", limit_ms=2_000)
     assert ann.take().taken == [59]
     assert Worker(world, leader, "bob").take(wait_ms=3_000).taken == [59], "the others still count"

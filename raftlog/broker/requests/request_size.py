@@ -1,0 +1,33 @@
+"""Limits how many things a user names in one request: a broker serves all of them before it serves others."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftlog.errors import ConfigError
+from raftlog.net.rpc import ITEMS_MAX, Struct
+from raftlog.net.rpc_queues import HeldTasks, SettledTasks
+
+_COLLECTIONS: Final = list, tuple, dict
+
+
+def check_size(request: Struct) -> None:
+    """Raise ConfigError if the request names more than ``ITEMS_MAX`` partitions, names, tasks and ranges."""
+    count = 0
+    for name in request.__struct_fields__:
+        value = getattr(request, name)
+        if isinstance(value, _COLLECTIONS) and value:
+            count += len(value)
+            if isinstance(value, list):
+                count += _count_within(value)
+    if count > ITEMS_MAX:
+        raise ConfigError(f"a request names at most {ITEMS_MAX} things, and this one {count}")
+
+
+def _count_within(rows: Sequence[Any]) -> int:
+    if isinstance(rows[0], SettledTasks):
+        return sum(row.count for row in rows)
+    if isinstance(rows[0], HeldTasks):
+        return sum(max(len(packed) // 2, 1) for row in rows for _, packed in row.tasks)
+    return 0

@@ -1,0 +1,346 @@
+"""Who may only read a topic and groups of its own does no harm to others, whatever it names."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+from msgspec.structs import replace
+
+from raftlog.broker.partitions import deliveries, task_queues
+from raftlog.broker.requests import fetch, queue_requests, queue_rights
+from raftlog.config import BrokerConfig
+from raftlog.errors import ConfigError, InvalidTransaction, PermissionDenied, ProducerFenced, UnknownReplica
+from raftlog.net import rpc
+from raftlog.net import rpc_transactions as txn
+from raftlog.net.rpc_queues import (
+    MOVE,
+    OPEN,
+    AlterQueueRequest,
+    HeldTasks,
+    SettledTasks,
+    SettleTasksRequest,
+    TakeTasksRequest,
+)
+from raftlog.net.rpc_security import AlterUserRequest
+from raftlog.record.runs import Runs
+from raftlog.security.acls import Operation, Pattern, Resource
+from raftlog.security.users import Verifier
+from simulator.sim_cluster import broker_name
+from tests.broker.broker_kit import TOPIC, World, batch
+from tests.broker.partitions.queue_kit import put
+from tests.broker.users_kit import acl, dial_as, outcome, set_acls
+
+GROUP = "ann-1"
+READER = (
+    acl(Operation.READ, Resource.TOPIC, TOPIC),
+    replace(acl(Operation.READ, Resource.GROUP, "ann-"), pattern=Pattern.PREFIXED),
+)
+OWN_IDS = replace(acl(Operation.WRITE, Resource.TRANSACTIONAL_ID, "ann-"), pattern=Pattern.PREFIXED)
+
+
+class Readers(World):
+    """One broker, a connection of the reader Ann, and one that may do everything."""
+
+    def __init__(self) -> None:
+        super().__init__(1, config=BrokerConfig(internal_partitions=1))
+        set_acls(self.cluster, *READER)
+        self.ann = dial_as(self)
+        self.root = self.dial(0)
+        self.call(self.root, rpc.MetadataRequest(["__groups", "__transactions"]))
+        self.until(lambda: all(each.node.serving for each in self.broker(0).replicas))
+        topics = self.broker(0).image.topics
+        self.groups, self.transactions = topics["__groups"].topic_id, topics["__transactions"].topic_id
+
+    def refusal(self, request):
+        """The class of the error that Ann gets; None: there is none."""
+        _, errors = outcome(self, self.ann, request)
+        return type(errors[0]) if errors else None
+
+    def begin(self, name, *, groups=(GROUP,), partitions=(0,)):
+        """The identity of an open transaction."""
+        opened, _ = self.call(self.root, txn.InitTransactionsRequest(self.transactions, 0, name, 60_000))
+        identity = opened.producer_id, opened.epoch
+        places = [(self.topic_id, each) for each in partitions]
+        self.call(self.root, txn.EnlistRequest(self.transactions, 0, name, *identity, places, list(groups)))
+        return identity
+
+    def open(self, group=GROUP, action=OPEN):
+        return AlterQueueRequest(self.topic_id, 0, group, action)
+
+    def take(self, worker="w", room=0, group=GROUP, bytes_max=1, wait_ms=0, **options):
+        return TakeTasksRequest(self.topic_id, group, worker, room, bytes_max, wait_ms, **options)
+
+    def queue(self, group=GROUP):
+        return self.replica(0).machine.queues.by_group[group]
+
+
+@pytest.fixture
+def world() -> Iterator[Readers]:
+    with Readers() as made:
+        yield made
+
+
+# -- producers -----------------------------------------------------------------------------------------------
+
+
+def tasks_of(world, producer):
+    return SettleTasksRequest(world.topic_id, GROUP, "w", [SettledTasks(0, (0, 1))], producer)
+
+
+def offsets_of(world, producer):
+    offsets = [rpc.GroupOffset(world.topic_id, 0, 1)]
+    return rpc.StageOffsetsRequest(world.groups, 0, GROUP, "", -1, *producer, offsets)
+
+
+@pytest.fixture(params=[tasks_of, offsets_of])
+def staged(request, world):
+    """Makes a request in a transaction."""
+    put(world, 0, 1)
+    world.call(world.ann, world.open())
+    return lambda producer: request.param(world, producer)
+
+
+def known_producers(world):
+    groups = world.broker(0).replicas.find(world.groups, 0).machine
+    return {*world.replica(0).machine.producers, *groups.pending}
+
+
+@pytest.mark.parametrize("rights", [(), (OWN_IDS,)], ids=["no ids", "ids of its own"])
+def test_nobody_is_a_producer_because_it_says_so(world, staged, rights):
+    set_acls(world.cluster, *READER, *rights)
+    producer_id, epoch = world.begin("shop")
+    for named in ((producer_id, epoch), (producer_id, 30_000), (producer_id + 1, 30_000)):
+        (error,) = outcome(world, world.ann, staged(named))[1] or [None]
+        assert isinstance(error, PermissionDenied)
+        assert "shop" not in str(error)
+        assert world.refusal(replace(staged(named), transactional_id="shop")) is PermissionDenied
+    assert not known_producers(world)
+
+
+def test_an_own_transactional_id_stands_for_its_open_transaction_alone(world, staged):
+    set_acls(world.cluster, *READER, OWN_IDS)
+    others, (own, epoch) = world.begin("shop"), world.begin("ann-id")
+    for named in (others, (own, 30_000), (own + 1, 0)):
+        assert world.refusal(replace(staged(named), transactional_id="ann-id")) is ProducerFenced
+    elsewhere = world.begin("ann-elsewhere", groups=("ann-2",), partitions=())
+    assert world.refusal(staged(elsewhere)) is InvalidTransaction, "no marker would end it here"
+    assert not known_producers(world)
+    assert world.refusal(replace(staged((own, epoch)), transactional_id="ann-id")) is None
+    assert known_producers(world) == {own}
+
+
+def test_clients_that_name_no_transactional_id_go_on(world, staged):
+    set_acls(world.cluster, *READER, OWN_IDS)
+    own = world.begin("ann-id")
+    assert world.refusal(staged(own)) is None
+    assert known_producers(world) == {own[0]}
+
+
+@pytest.mark.parametrize("may_abort", [False, True])
+def test_others_abort_only_what_a_lost_worker_s_user_may(world, may_abort):
+    set_acls(world.cluster, *READER, *[OWN_IDS] * may_abort)
+    world.call(world.ann, world.take("loader"))
+    waiting = world.ask(world.root, world.take("honest", wait_ms=5_000))
+    world.ann.close()
+    assert list(world.answer(waiting)[0].gone) == ["loader"] * may_abort
+
+
+# -- queues --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("limit_ms", [0, 500])
+@pytest.mark.parametrize("by_key", [False, True])
+def test_tasks_that_a_worker_names_cost_no_more_than_it_has_sent(world, monkeypatch, limit_ms, by_key):
+    count = 60_000
+    for _ in range(3):
+        world.written(world.root, batch(*[b""] * (count // 3)))
+    world.call(world.ann, world.open())
+    looked_at, offsets = [], Runs.offsets
+    monkeypatch.setattr(Runs, "offsets", lambda self: looked_at.append(self.size) or offsets(self))
+    for number in range(3):
+        own = (number * count // 3, count // 3)
+        held = [HeldTasks(0, [(1, own), (2, (0, count))])]
+        world.call(world.ann, world.take(f"w{number}", held=held, limit_ms=limit_ms, by_key=by_key))
+    assert world.replica(0).queues[GROUP].counts[1] == count
+    world.ann.close()
+    world.loop.run_for(3)
+    assert len(world.queue().returned) == 10_300
+    assert sum(looked_at) < count // 2
+    answer, _ = world.call(world.root, world.take(room=1, wait_ms=1_000))
+    assert list(answer.partitions[0].failed) == [(0, 1)]
+    assert world.replica(0).queues[GROUP].counts[1] == 1, "all others are back"
+
+
+def test_failures_do_not_grow_with_the_topic(world, monkeypatch):
+    monkeypatch.setattr(deliveries, "GAPS_MAX", 5)
+    put(world, 0, 40, size=40)
+    world.call(world.ann, world.open())
+
+    def fail(first, times):
+        returned = [(offset, times, 0) for offset in range(first, first + 10)]
+        world.call(world.ann, SettleTasksRequest(world.topic_id, GROUP, "w", [SettledTasks(0, (), returned)]))
+
+    fail(0, 1)
+    fail(10, 1)
+    fail(0, 2)
+    world.call(world.ann, world.take(held=[HeldTasks(0, [(1, (20, 20)), (3, (0, 1))])]))
+    world.ann.close()
+    world.loop.run_for(3)
+    assert [world.queue().attempts(each) for each in range(40)] == [3] + [2] * 9 + [0] * 30
+
+
+def creations(world, group):
+    return [world.open(group), world.open(group, MOVE), world.take(room=1, group=group, wait_ms=200)]
+
+
+@pytest.mark.parametrize("operation", [None, Operation.WRITE, Operation.ALTER_CONFIGS])
+def test_a_reader_s_queue_keeps_no_records(world, operation):
+    set_acls(world.cluster, *READER, *([acl(operation, Resource.TOPIC, TOPIC)] if operation else []))
+    for number in range(3):
+        assert world.refusal(creations(world, f"ann-{number}")[number]) is None
+        assert world.queue(f"ann-{number}").keeps == (operation is not None)
+
+
+def test_a_queue_that_keeps_records_goes_on_with_it_for_readers(world):
+    assert not world.call(world.ann, world.open())[0].keeps
+    assert world.call(world.root, world.open())[0].keeps
+    assert world.call(world.ann, world.open(action=MOVE))[0].keeps
+    assert world.queue().keeps
+
+
+def test_one_user_does_not_get_the_last_queues(world, monkeypatch):
+    for module in (queue_rights, queue_requests):
+        monkeypatch.setattr(module, "QUEUES_MAX", 20)
+    for number in range(18):
+        world.call(world.ann, world.open(f"ann-{number}"))
+    assert [world.refusal(each) for each in creations(world, "ann-more")] == [ConfigError] * 3
+    assert world.refusal(world.open("ann-0")) is None, "those that it has"
+    bob = acl(Operation.READ, Resource.GROUP, "bob", principal="User:bob")
+    set_acls(world.cluster, *READER, bob)
+    world.call(dial_as(world, principal="User:bob"), world.open("bob"))
+
+
+def test_groups_that_workers_only_name_are_forgotten(world, monkeypatch):
+    monkeypatch.setattr(task_queues, "_UNUSED_MIN", 5)
+    world.call(world.ann, world.take(room=1, wait_ms=200))
+    for number in range(50):
+        world.call(world.ann, world.take(room=-1, group=f"ann-x{number}"))
+    named = [group for _, group, _ in world.broker(0).queues.ended()]
+    assert GROUP in named
+    assert len(named) < 10
+
+
+# -- sizes ---------------------------------------------------------------------------------------------------
+
+
+def test_an_answer_has_no_more_tasks_than_fit_into_a_frame(world):
+    for _ in range(20):
+        world.written(world.root, batch(bytes(1_000_000)))
+    _, payload = world.call(world.ann, world.take(room=10_000, bytes_max=2**40, wait_ms=1_000))
+    assert 16 << 20 <= len(payload) < 17 << 20
+
+
+@pytest.mark.parametrize("kind", ["fetch", "tasks"])
+def test_nothing_is_read_for_who_leaves_answers_unread(world, kind):
+    for _ in range(4):
+        world.written(world.root, batch(b"x"))
+    world.call(world.ann, world.open())
+    (served,) = (each for each in world.broker(0).server.connections if not each.client.is_trusted)
+    request = rpc.FetchRequest(1_000, 1 << 20, [rpc.FetchPartition(world.topic_id, 0, 0)])
+    world.cluster.run(called(served.pause_writing), node=broker_name(0))
+    served._pauses.resume(served._pauses.reasons)  # as if all had come in the chunk before
+    asked = [
+        world.ask(world.ann, request if kind == "fetch" else world.take(f"w{number}", 1, wait_ms=9_000))
+        for number in range(3)
+    ]
+    world.loop.run_for(2)
+    assert not any(each.done() for each in asked)
+    world.cluster.run(called(served.resume_writing), node=broker_name(0))
+    assert all(len(world.answer(each)[1]) for each in asked)
+
+
+async def called(function):
+    function()
+
+
+def test_few_requests_of_a_connection_read_the_disk_at_a_time(world, monkeypatch):
+    world.written(world.root, batch(b"x"))
+    reading, most, read = set(), [0], fetch.read
+
+    async def slowly(*arguments):
+        reading.add(token := object())
+        most[0] = max(most[0], len(reading))
+        await asyncio.sleep(0.1)
+        reading.remove(token)
+        return await read(*arguments)
+
+    monkeypatch.setattr(fetch, "try_read", lambda *_: None)
+    monkeypatch.setattr(fetch, "read", slowly)
+    request = rpc.FetchRequest(0, 1 << 20, [rpc.FetchPartition(world.topic_id, 0, 0)])
+    asked = [world.ask(world.ann, request) for _ in range(50)]
+    assert all(len(world.answer(each)[1]) for each in asked)
+    assert most == [8]
+    asked = [world.ask(world.ann, request) for _ in range(50)]
+    world.until(lambda: len(reading) == 8)
+    world.ann.close()
+    world.loop.run_for(0.15)
+    assert not reading, "nothing is read for who has gone"
+    assert all(each.exception() for each in asked)
+
+
+def test_what_is_named_again_is_answered_once(world):
+    set_acls(world.cluster, *READER, OWN_IDS)
+    offsets = [rpc.GroupOffset(world.topic_id, 0, 1)]
+    world.call(world.ann, rpc.OffsetCommitRequest(world.groups, 0, GROUP, "", -1, offsets))
+    world.begin("ann-id")
+    for request, field in (
+        (rpc.MetadataRequest([TOPIC] * 9), "topics"),
+        (rpc.DescribeGroupsRequest(world.groups, 0, [GROUP] * 9), "groups"),
+        (rpc.OffsetFetchRequest(world.groups, 0, GROUP, [(world.topic_id, 0)] * 9), "offsets"),
+        (txn.DescribeTransactionsRequest(world.transactions, 0, ["ann-id"] * 9), "transactions"),
+    ):
+        assert len(getattr(world.call(world.ann, request)[0], field)) == 1, request
+
+
+def test_what_is_too_large_is_refused(world):
+    set_acls(world.cluster, *READER, OWN_IDS)
+    put(world, 0, 1)
+    world.call(world.ann, world.open())
+    identity, many = world.begin("ann-id"), [f"ann-{number}" for number in range(1_000)]
+    member = rpc.GroupHeartbeatRequest(world.groups, 0, GROUP, "m", 0, 0, (TOPIC,), 9_000, 9_000)
+    enlist = txn.EnlistRequest(world.transactions, 0, "ann-id", *identity, [], [])
+    settle = SettleTasksRequest(world.topic_id, GROUP, "w", [])
+    verifier = Verifier(4096, bytes(2_000), bytes(32), bytes(32))
+    for number, request in enumerate(
+        (
+            rpc.MetadataRequest(["x" * (5 << 20)]),
+            rpc.MetadataRequest([TOPIC] * 100_001),
+            world.take(held=[HeldTasks(0, [(1, (1, 1) * 100_001)])]),
+            world.take(held=[HeldTasks(0, [])] * 2),
+            replace(settle, partitions=[SettledTasks(0, (), [(0, 0, 0)] * 100_001)]),
+            replace(settle, partitions=[SettledTasks(0)] * 2),
+            replace(member, client_id="x" * 40_000),
+            replace(member, topics=("re2:" + "x" * 10_001,)),
+            replace(member, topics=tuple(f"re2:{each}" for each in many)),
+            replace(enlist, groups=["ann-" + "x" * 1_000]),
+            replace(enlist, groups=[f"{each}+" for each in many]),
+        )
+    ):
+        assert issubclass(world.refusal(request) or object, ConfigError), number
+    with pytest.raises(ConfigError, match="salt"):
+        world.call(world.root, AlterUserRequest("ann", {"SCRAM-SHA-256": verifier}))
+
+
+def test_no_offsets_are_kept_for_partitions_that_never_were(world):
+    world.create("gone")
+    gone = world.broker(0).image.topics["gone"].topic_id
+    world.call(world.root, rpc.DeleteTopicRequest("gone"))
+
+    def commit(topic_id, partition):
+        offsets = [rpc.GroupOffset(topic_id, partition, 1, metadata="x" * 4_000)]
+        return world.refusal(rpc.OffsetCommitRequest(world.groups, 0, GROUP, "", -1, offsets))
+
+    assert [commit(world.topic_id, 1), commit(b"?" * 16, 0), commit(gone, 1)] == [UnknownReplica] * 3
+    assert [commit(world.topic_id, 0), commit(gone, 0)] == [None, None]
