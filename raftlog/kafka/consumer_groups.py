@@ -32,6 +32,7 @@ from raftlog.broker.coordinators.group_coordinator import (
 from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.broker.coordinators.topic_patterns import (
     InvalidPattern,
+    check_expressions,
     expression_of,
     is_pattern,
     pattern_of,
@@ -41,6 +42,7 @@ from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied, Raftlog
 from raftlog.kafka.coordinators import find_group, group_error
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.groups import state_of
+from raftlog.kafka.items import serve_once
 from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
 from raftlog.kafka.share_queues import refuse_share_group
@@ -165,6 +167,8 @@ def _subscription(session: Session, member: Member | None, request: Any) -> tupl
     if expression is None:
         patterns = [topic for topic in before if is_pattern(topic)]
     else:
+        if not session.access.is_free(session.client):
+            check_expressions([expression])
         patterns = [pattern_of(expression)] if expression else []
     access, client = session.access, session.client
     is_visible = None
@@ -222,7 +226,7 @@ async def consumer_group_describe(session: Session, request: Any) -> Any:
             row["authorized_operations"] = authorized_operations(session, Resource.GROUP, group_id)
         return {"group_id": group_id, **row}
 
-    return response_to(request, groups=await asyncio.gather(*map(describe, request.group_ids)))
+    return response_to(request, groups=await serve_once(request.group_ids, describe))
 
 
 async def _describe(session: Session, group_id: str) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 from uuid import UUID
@@ -22,6 +21,7 @@ from raftlog.errors import (
 from raftlog.kafka.coordinators import find_group, group_error
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.errors import error_code
+from raftlog.kafka.items import not_seen, serve_once
 from raftlog.kafka.partitions import find_topic_id, partition_error
 from raftlog.kafka.permissions import refuse_topics
 from raftlog.kafka.session import Session
@@ -133,25 +133,20 @@ def _read_offset(session: Session, topic: Any, row: Any, *, in_transaction: bool
 async def offset_fetch(session: Session, request: Any) -> Any:
     """Committed offsets. Since version 8 a request may name several groups."""
     require_stable = getattr(request, "require_stable", False)
-    groups = getattr(request, "groups", None)
+    groups, seen = getattr(request, "groups", None), set[Any]()
     if groups is None:
-        found = await _fetch(session, request.group_id, request.topics, require_stable)
+        found = await _fetch(session, request.group_id, request.topics, require_stable, seen)
         return response_to(request, **found)
-    found_groups = await asyncio.gather(
-        *(
-            _fetch(
-                session,
-                each.group_id,
-                each.topics,
-                require_stable,
-                by_id=request.__version__ >= 10,
-                member=(getattr(each, "member_id", None), getattr(each, "member_epoch", -1)),
-            )
-            for each in groups
+
+    async def fetch(group: Any) -> dict[str, Any]:
+        member = getattr(group, "member_id", None), getattr(group, "member_epoch", -1)
+        by_id = request.__version__ >= 10
+        found = await _fetch(
+            session, group.group_id, group.topics, require_stable, seen, by_id=by_id, member=member
         )
-    )
-    rows = [{"group_id": each.group_id, **found} for each, found in zip(groups, found_groups, strict=True)]
-    return response_to(request, groups=rows)
+        return {"group_id": group.group_id, **found}
+
+    return response_to(request, groups=await serve_once(groups, fetch))
 
 
 async def _fetch(
@@ -159,6 +154,7 @@ async def _fetch(
     group_id: str,
     topics: Collection[Any] | None,
     require_stable: bool,
+    seen: set[Any],
     *,
     by_id: bool = False,
     member: tuple[str | None, int] = (None, -1),
@@ -167,6 +163,7 @@ async def _fetch(
 
     Args:
         topics: None for all of which the group has offsets, and that the client may see.
+        seen: what the request has named before, and gets no second answer for.
         by_id: whether to name those by their ids.
         member: (id, epoch) of the member that asks, if it is one.
     """
@@ -200,12 +197,16 @@ async def _fetch(
         return row
 
     if topics is None:
-        rows = _all_topics(session, known.keys() | unstable, describe, by_id=by_id)
+        rows = (
+            [] if group_id in seen else _all_topics(session, known.keys() | unstable, describe, by_id=by_id)
+        )
+        seen.add(group_id)
     else:
         rows = []
         for topic, refusal in zip(topics, refuse_topics(session, Operation.DESCRIBE, topics), strict=True):
             topic_id = None if refusal is not None else _topic_id(session, topic)
-            partitions = [describe(topic_id, each) for each in topic.partition_indexes]
+            named = group_id, *_names(topic).values()
+            partitions = [describe(topic_id, each) for each in not_seen(seen, named, topic.partition_indexes)]
             if refusal is not None:
                 partitions = [{**row, "error_code": error or error_code(refusal)} for row in partitions]
             rows.append({**_names(topic), "partitions": partitions})

@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import Final, NamedTuple
 
 from raftlog.errors import ConfigError
+from raftlog.security.users import Client
 
 EARLIEST, LATEST, BY_DURATION = "earliest", "latest", "by_duration:"
 _OFFSET_RESET: Final = "share.auto.offset.reset"
@@ -18,6 +19,9 @@ _HEARTBEAT: Final = "share.heartbeat.interval.ms"
 _DEAD_LETTERS: Final = "errors.deadletterqueue.topic.name"
 _COPIES_DEAD: Final = "errors.deadletterqueue.copy.record.enable"
 _DEAD_LETTERS_BEGIN: Final = "dlq."
+_SET_BY: Final = {name: f"{name}.set.by" for name in (_DEAD_LETTERS, _COPIES_DEAD)}
+"""Under these names the metadata have who has given those settings: "HOST PRINCIPAL". No client sees them."""
+VALUE_CHARS_MAX: Final = 249
 _BOOLEANS: Final = "false", "true"
 _COMMITTED: Final = "read_committed"
 _DURATION: Final = re.compile(
@@ -71,9 +75,18 @@ class GroupSettings:
         offset_reset: where the group begins: EARLIEST, LATEST, or BY_DURATION with a duration.
         dead_letters: the topic of dead letters; empty: there are none.
         copies_dead: whether these have the record.
+        setters: the users who have asked for these two, unless they might do everything.
     """
 
-    __slots__ = ("copies_dead", "dead_letters", "heartbeat_ms", "lock_ms", "offset_reset", "session_ms")
+    __slots__ = (
+        "copies_dead",
+        "dead_letters",
+        "heartbeat_ms",
+        "lock_ms",
+        "offset_reset",
+        "session_ms",
+        "setters",
+    )
 
     def __init__(self, given: Mapping[str, str]) -> None:
         values = {**DEFAULTS, **given}
@@ -83,6 +96,8 @@ class GroupSettings:
         self.offset_reset: Final = values[_OFFSET_RESET]
         self.dead_letters: Final = values[_DEAD_LETTERS]
         self.copies_dead: Final = values[_COPIES_DEAD] == "true"
+        noted = (given[name].partition(" ") for name in _SET_BY.values() if name in given)
+        self.setters: Final = [Client(principal, host) for host, _, principal in noted]
 
     @property
     def ago_ms(self) -> int:
@@ -90,8 +105,21 @@ class GroupSettings:
         return _parse_duration(self.offset_reset.removeprefix(BY_DURATION)) // timedelta(milliseconds=1)
 
 
+def note_setter(changes: Mapping[str, str | None], setter: Client | None) -> dict[str, str | None]:
+    """The changes as they are stored: with who has asked for dead letters. None: nobody has to know."""
+    who = None if setter is None else f"{setter.host} {setter.principal}"
+    noted = {
+        _SET_BY[name]: None if value in (None, DEFAULTS[name]) else who
+        for name, value in changes.items()
+        if name in _SET_BY
+    }
+    return {**changes, **noted}
+
+
 def check_setting(name: str, value: str) -> None:
     """Raise ConfigError if a group cannot have this setting."""
+    if len(value) > VALUE_CHARS_MAX:
+        raise ConfigError(f"a setting of a group has at most {VALUE_CHARS_MAX} characters")
     if name in _RANGES:
         _, lowest, highest = _RANGES[name]
         if not (value.isascii() and value.isdigit() and lowest <= int(value) <= highest):

@@ -22,6 +22,7 @@ from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.errors import ConfigError, NeedsUpgrade, RaftlogError, UnknownGroup
 from raftlog.kafka.coordinators import cancelled_when_gone, find_group, group_error
 from raftlog.kafka.entities import response_to
+from raftlog.kafka.items import serve_once
 from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
 from raftlog.kafka.share_queues import (
@@ -231,7 +232,7 @@ async def describe_groups(session: Session, request: Any) -> Any:
             row["authorized_operations"] = authorized_operations(session, Resource.GROUP, group_id)
         return {"group_id": group_id, **row}
 
-    return response_to(request, groups=await asyncio.gather(*map(describe, request.groups)))
+    return response_to(request, groups=await serve_once(request.groups, describe))
 
 
 async def _describe(replica: GroupReplica, group_id: str, version: int) -> dict[str, Any]:
@@ -267,7 +268,8 @@ async def _describe(replica: GroupReplica, group_id: str, version: int) -> dict[
 
 
 async def delete_groups(session: Session, request: Any) -> Any:
-    """Delete groups without members, and their offsets; or the queues of a share group."""
+    """Delete groups without members, and their offsets; or the queues of a share group, if the client
+    may read all their topics."""
 
     async def delete(group_id: str) -> dict[str, Any]:
         try:
@@ -286,4 +288,4 @@ async def delete_groups(session: Session, request: Any) -> Any:
             return {"group_id": group_id, "error_code": group_error(error)}
         return {"group_id": group_id}
 
-    return response_to(request, results=await asyncio.gather(*map(delete, request.groups_names)))
+    return response_to(request, results=await serve_once(request.groups_names, delete))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final, TypeAlias
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
+from typing import Any, Final, TypeAlias, TypeVar
 
 from kio.schema.errors import ErrorCode
 
@@ -13,6 +13,8 @@ from raftlog.errors import NeedsUpgrade, ProtocolError, RaftlogError
 from raftlog.kafka.errors import error_code
 
 _AT_ONCE: Final = 100
+
+N = TypeVar("N", bound=Hashable)
 
 Row: TypeAlias = dict[str, Any]
 """What a response says about one item of its request."""
@@ -45,6 +47,23 @@ async def serve_each(
             return {**name, **failure(error)}
 
     return list(await asyncio.gather(*map(row, dict(zip(names, items, strict=True)).values())))
+
+
+async def serve_once(names: Iterable[N], serve: Callable[[N], Coroutine[Any, Any, Row]]) -> list[Row]:
+    """A row for each name, some served at the same time. What is named more than once gets one row: a row
+    may have megabytes, and a name takes three bytes."""
+    left, rows = list(dict.fromkeys(names)), list[Row]()
+    for start in range(0, len(left), _AT_ONCE):
+        rows += await asyncio.gather(*map(serve, left[start : start + _AT_ONCE]))
+    return rows
+
+
+def not_seen(seen: set[Any], of: Hashable, partitions: Iterable[int]) -> list[int]:
+    """Those partitions of a topic that a request has not named before, for the same reason. ``seen`` has them
+    afterwards."""
+    new = [each for each in dict.fromkeys(partitions) if (of, each) not in seen]
+    seen.update((of, each) for each in new)
+    return new
 
 
 def failure(error: RaftlogError) -> Row:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import repeat
 from typing import Any, Final
@@ -42,11 +43,13 @@ _Answer = Callable[[Session, PartitionReplica, Any], Awaitable[dict[str, Any]]]
 async def list_offsets(session: Session, request: Any) -> Any:
     """Find offsets by position or time. A time leads to the very record, in the log of committed ones."""
     isolation = getattr(request, "isolation_level", 0)
+    searching = defaultdict[PartitionReplica, asyncio.Lock](asyncio.Lock)
 
     async def find(session: Session, replica: PartitionReplica, data: Any) -> dict[str, Any]:
         if data.timestamp < 0 and request.__version__ < _SINCE.get(data.timestamp, sys.maxsize):
             return {"error_code": ErrorCode.unsupported_version}
-        return await _find_offset(session, replica, data.timestamp, isolation)
+        async with searching[replica]:  # each search by time holds a batch in memory
+            return await _find_offset(session, replica, data.timestamp, isolation)
 
     refusals = refuse_topics(session, Operation.DESCRIBE, request.topics)
     topics = await _answer_partitions(session, request, refusals, "partition_index", find)

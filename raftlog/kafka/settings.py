@@ -17,7 +17,7 @@ from raftlog.errors import ConfigError, ProtocolError, RaftlogError
 from raftlog.kafka.controller import CHANGE_TIMEOUT_S, apply_command, change_metadata
 from raftlog.kafka.encoding import I16, I32, NO_TAGS, length, text
 from raftlog.kafka.entities import response_to
-from raftlog.kafka.group_settings import DEFAULTS, MEANINGS, check_setting, setting_rows
+from raftlog.kafka.group_settings import DEFAULTS, MEANINGS, check_setting, note_setter, setting_rows
 from raftlog.kafka.items import Row, failure, serve_each
 from raftlog.kafka.session import Session
 from raftlog.kafka.setting_texts import WITHOUT_LIMIT, setting_texts
@@ -26,7 +26,9 @@ from raftlog.names import validate_topic_name
 from raftlog.net.frames import Buffer
 from raftlog.net.rpc_cluster import ConfigureTopicRequest
 from raftlog.security.acls import CLUSTER_NAME, Operation, Resource
+from raftlog.security.reserve import FEW, is_reserved
 from raftlog.state.image import Topic
+from raftlog.state.metadata import GROUPS_WITH_SETTINGS_MAX
 from raftlog.state.metadata_commands import ChangeGroupSettings
 
 TOPIC: Final = 2
@@ -128,8 +130,9 @@ async def describe_configs(session: Session, request: Any) -> list[Buffer]:
     The response is written by hand: tools ask for those of all topics, and ``kio`` would hold up the broker.
     """
     writer = _Writer(request)
-    rows = [I32.pack(0), length(len(request.resources), writer.is_flexible)]  # throttled for 0 ms
-    for number, resource in enumerate(request.resources):
+    resources = dict.fromkeys(request.resources)
+    rows = [I32.pack(0), length(len(resources), writer.is_flexible)]  # throttled for 0 ms
+    for number, resource in enumerate(resources):
         if number % _WITHOUT_PAUSE == _WITHOUT_PAUSE - 1:
             await asyncio.sleep(0)
         try:
@@ -269,7 +272,9 @@ async def _alter(
             _check_group(name)
             changed_group = _group_changes(resource.configs, replace=replace)
             if changed_group and not request.validate_only:
-                await apply_command(session, ChangeGroupSettings(name, changed_group))
+                _check_room(session, name, changed_group)
+                setter = None if session.access.is_free(session.client) else session.client
+                await apply_command(session, ChangeGroupSettings(name, note_setter(changed_group, setter)))
             return {}
         if resource.resource_type != TOPIC:
             raise ProtocolError("only topics and groups have settings that can change")
@@ -288,6 +293,20 @@ async def _alter(
         return {"resource_type": resource.resource_type, "resource_name": resource.resource_name}
 
     return response_to(request, responses=await serve_each(request.resources, key, alter))
+
+
+def _check_room(session: Session, group: str, changes: Mapping[str, str | None]) -> None:
+    """Raise ConfigError if a user who has given settings to many groups wants to use up the last ones."""
+    known = session.image.group_settings
+    is_new = group not in known and any(value is not None for value in changes.values())
+    if (
+        not is_new
+        or not is_reserved(len(known), GROUPS_WITH_SETTINGS_MAX)
+        or session.access.is_free(session.client)
+    ):
+        return
+    if sum(session.allows(Operation.ALTER_CONFIGS, Resource.GROUP, each) for each in known) >= FEW:
+        raise ConfigError(f"{len(known)} groups have settings already: delete those of some")
 
 
 def _group_changes(configs: Iterable[Any], *, replace: bool) -> dict[str, str | None]:

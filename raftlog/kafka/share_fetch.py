@@ -23,6 +23,7 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.task_queues import TaskQueue
 from raftlog.broker.requests.fetch import FETCH_BYTES_MAX, WAIT_MS_MAX
 from raftlog.broker.requests.offsets import find_record
+from raftlog.broker.requests.queue_rights import QueueRights
 from raftlog.errors import Busy, ProtocolError, RaftlogError
 from raftlog.kafka.batches import batches_in
 from raftlog.kafka.dead_letters import dead_letter_writer
@@ -236,6 +237,7 @@ class _Taking:
                 else:
                     opened.set_exception(error)
 
+            QueueRights(session.access, session.client).check_room(replica)
             command = OpenQueue(group_id, start, keeps=False, moves=False)  # an existing one stays as it is
             refusal = replica.check_leading().check_command(command)
             if refusal is not None:

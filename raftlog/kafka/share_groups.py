@@ -23,6 +23,7 @@ from raftlog.kafka.coordinators import group_error
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.errors import error_code
 from raftlog.kafka.group_settings import GroupSettings
+from raftlog.kafka.items import serve_once
 from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
 from raftlog.kafka.share_queues import ask_leader, delete_queues, find_coordinator_of, find_queues
@@ -99,7 +100,7 @@ async def share_group_describe(session: Session, request: Any) -> Any:
             row["authorized_operations"] = authorized_operations(session, Resource.GROUP, group_id)
         return {"group_id": group_id, **row}
 
-    return response_to(request, groups=await asyncio.gather(*map(describe, request.group_ids)))
+    return response_to(request, groups=await serve_once(request.group_ids, describe))
 
 
 async def _find(session: Session, group_id: str) -> ShareGroup:
@@ -171,7 +172,7 @@ async def describe_share_group_offsets(session: Session, request: Any) -> Any:
             wanted = [(each.topic_name, each.partitions) for each in wanted]
         return {"group_id": group_id, "topics": _describe_topics(session, wanted, by_place)}
 
-    return response_to(request, groups=await asyncio.gather(*map(describe, request.groups)))
+    return response_to(request, groups=await serve_once(request.groups, describe))
 
 
 def _all_partitions(session: Session, names: Iterable[str]) -> list[tuple[str, Sequence[int]]]:
@@ -233,6 +234,8 @@ async def alter_share_group_offsets(session: Session, request: Any) -> Any:
     except RaftlogError as error:
         return response_to(request, error_code=group_error(error), error_message=str(error))
 
+    is_limited = not session.access.is_free(session.client)
+
     async def alter(topic: Any, row: Any) -> dict[str, Any]:
         index = row.partition_index
         try:
@@ -240,7 +243,15 @@ async def alter_share_group_offsets(session: Session, request: Any) -> Any:
             found = session.image.topic(topic.topic_name)
             if not 0 <= index < len(found.partitions):
                 raise UnknownPartition(f"topic {found.name!r} has {len(found.partitions)} partitions")
-            change = AlterQueueRequest(found.topic_id, index, group_id, MOVE, row.start_offset, keeps=False)
+            change = AlterQueueRequest(
+                found.topic_id,
+                index,
+                group_id,
+                MOVE,
+                row.start_offset,
+                keeps=False,
+                leaves_reserve=is_limited,
+            )
             await ask_leader(session, change)
         except RaftlogError as error:
             return {"partition_index": index, "error_code": error_code(error), "error_message": str(error)}
@@ -289,6 +300,7 @@ async def delete_share_group_offsets(session: Session, request: Any) -> Any:
             found = queues.get(session.image.topic(topic.topic_name).topic_id)
             if found is None:
                 raise UnknownPartition(f"group {group_id!r} does not use topic {topic.topic_name!r}")
+            del queues[found[0].topic_id]  # once, however often it is named
             await delete_queues(session, found)
         except RaftlogError as error:
             return {**row, "error_code": error_code(error), "error_message": str(error)}

@@ -2,12 +2,13 @@
 
 A member opens a session at each broker with the epoch 0. Each further request has the next epoch, and names
 only what has changed. The epoch -1 closes the session. It also ends with its connection, and then others get
-the records that the member had.
+the records that the member had. A session is its user's: another one who names the member finds none.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any, Final, TypeAlias
 
@@ -16,6 +17,7 @@ from raftlog.broker.partitions.task_queues import TaskQueue, TaskQueues
 from raftlog.errors import ProtocolError
 from raftlog.kafka.session import Session
 from raftlog.security.acls import Operation, Resource
+from raftlog.security.reserve import FEW, is_reserved
 from raftlog.state.command import needs_upgrade
 from raftlog.state.queues import DeleteQueue
 
@@ -60,10 +62,11 @@ class ShareSession:
         is_over: its records were given to others.
     """
 
-    def __init__(self, queues: TaskQueues, group_id: str, member_id: str) -> None:
+    def __init__(self, queues: TaskQueues, principal: str, group_id: str, member_id: str) -> None:
         self.epoch = OPEN_EPOCH + 1
         self.places: dict[Place, None] = {}
         self.is_over = False
+        self.principal: Final = principal
         self.group_id: Final = group_id
         self.member_id: Final = member_id
         self._queues = queues
@@ -95,7 +98,10 @@ class ShareSessions:
     """The share sessions of one broker."""
 
     def __init__(self) -> None:
-        self._sessions: dict[tuple[str, str], ShareSession] = {}
+        self._sessions: dict[tuple[str, str, str], ShareSession] = {}
+        """By user, group and member."""
+        self._counts = Counter[str]()
+        """By user."""
 
     def follow(self, session: Session, request: Any, epoch: int) -> ShareSession:
         """The session of a request. Its epoch is the next one afterwards.
@@ -103,7 +109,7 @@ class ShareSessions:
         Raises:
             GroupRefusal: there is none, or it has another epoch.
         """
-        found = self._sessions.get((request.group_id, request.member_id))
+        found = self._sessions.get((session.client.principal, request.group_id, request.member_id))
         if found is None:
             message = f"{request.member_id} has no share session at broker {session.broker_id}"
             raise refusal("share_session_not_found", message)
@@ -120,12 +126,12 @@ class ShareSessions:
         Raises:
             GroupRefusal: there are too many.
         """
-        key = request.group_id, request.member_id
-        before = self._sessions.pop(key, None)
-        if len(self._sessions) >= _SESSIONS_MAX:
-            if before is not None:
-                before.end()
-            raise refusal("share_session_limit_reached", f"a broker has at most {_SESSIONS_MAX} of them")
+        principal = session.client.principal
+        key = principal, request.group_id, request.member_id
+        before = self._sessions.get(key)
+        if before is None:
+            self._check_room(session)
+            self._counts[principal] += 1
         opened = self._sessions[key] = ShareSession(session.queues, *key)
         if before is not None:
             opened.follow(before)
@@ -137,9 +143,18 @@ class ShareSessions:
         session.gone.add_done_callback(gone)
         return opened
 
+    def _check_room(self, session: Session) -> None:
+        taken = len(self._sessions)
+        has_many = self._counts[session.client.principal] >= FEW and not session.access.is_free(
+            session.client
+        )
+        if taken >= _SESSIONS_MAX or (has_many and is_reserved(taken, _SESSIONS_MAX)):
+            raise refusal("share_session_limit_reached", f"a broker has at most {_SESSIONS_MAX} of them")
+
     def close(self, share: ShareSession) -> None:
         """The member is gone."""
-        self._sessions.pop((share.group_id, share.member_id), None)
+        if self._sessions.pop((share.principal, share.group_id, share.member_id), None) is not None:
+            self._counts -= Counter([share.principal])
         share.end()
 
 

@@ -10,16 +10,15 @@ from typing import Any, Final
 
 from kio.schema.errors import ErrorCode
 
-from raftlog.broker.coordinators.topic_patterns import InvalidPattern, matches
-from raftlog.broker.metadata.internal_topics import TRANSACTIONS_TOPIC
+from raftlog.broker.coordinators.topic_patterns import InvalidPattern, check_expressions, matches
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import InvalidTopic, InvalidTransaction, PermissionDenied, RaftlogError
 from raftlog.kafka.coordinators import find_transactions, transaction_error
 from raftlog.kafka.entities import response_to
+from raftlog.kafka.items import not_seen, serve_once
 from raftlog.kafka.partitions import find_replica, partition_error
 from raftlog.kafka.permissions import refuse_topics
-from raftlog.kafka.session import ASK_TIMEOUT_S, R, Session
-from raftlog.net.rpc import Request
+from raftlog.kafka.session import ASK_TIMEOUT_S, Session
 from raftlog.net.rpc_transactions import (
     AbortTransactionRequest,
     DescribeTransactionsRequest,
@@ -55,6 +54,7 @@ async def list_transactions(session: Session, request: Any) -> Any:
     for replica in session.replicas.coordinators():
         spec = replica.log.spec
         try:
+            check_expressions([pattern or ""])
             found = await replica.describe(DescribeTransactionsRequest(spec.topic_id, spec.partition))
             now_ms = replica.leader_time_ms()
             wanted += [
@@ -104,9 +104,7 @@ async def describe_transactions(session: Session, request: Any) -> Any:
             topics=_topics(session, row.partitions),
         )
 
-    return response_to(
-        request, transaction_states=await asyncio.gather(*map(describe, request.transactional_ids))
-    )
+    return response_to(request, transaction_states=await serve_once(request.transactional_ids, describe))
 
 
 def _state(name: str, start_ms: int = 0, **values: Any) -> dict[str, Any]:
@@ -144,11 +142,15 @@ async def describe_producers(session: Session, request: Any) -> Any:
             return {"partition_index": index, "error_code": code, "error_message": str(error)}
         return {"partition_index": index, "active_producers": _producers(replica)}
 
+    seen = set[Any]()
     rows = [
         {
             "name": topic.name,
             "partitions": await asyncio.gather(
-                *(describe(topic, refusal, index) for index in topic.partition_indexes)
+                *(
+                    describe(topic, refusal, index)
+                    for index in not_seen(seen, topic.name, topic.partition_indexes)
+                )
             ),
         }
         for topic, refusal in zip(
@@ -218,34 +220,11 @@ async def _abort(session: Session, replica: PartitionReplica, identity: Identity
     opened = replica.machine.open.get(identity.producer_id)
     if opened is None or opened.epoch != identity.epoch:
         raise InvalidTransaction(f"{replica.name} has no open transaction of {tuple(identity)}")
-    owner = await _find_owner(session, identity)
+    owner = await session.enlistments.find_owner(identity.producer_id)
     name = "" if owner is None else owner.transactional_id
     hanging = None
     if owner is None or (owner.producer_id, owner.epoch) != identity:
         hanging = HangingTransaction(replica.log.spec.topic_id, replica.log.spec.partition, *identity)
     place = find_transactions(session, name)
     request = AbortTransactionRequest(*place, name, hanging)
-    await _ask_coordinator(session, place, request)
-
-
-async def _find_owner(session: Session, identity: Identity) -> TransactionRow | None:
-    """The transactional id to which a producer id belongs; None if no coordinator knows it."""
-    topic = session.image.topics[TRANSACTIONS_TOPIC]
-    places = [(topic.topic_id, index) for index in range(len(topic.partitions))]
-    answers = await asyncio.gather(
-        *(_ask_coordinator(session, place, DescribeTransactionsRequest(*place)) for place in places)
-    )
-    return next(
-        (
-            row
-            for answer in answers
-            for row in answer.transactions
-            if identity.producer_id in (row.producer_id, row.ending[0] if row.ending else -1)
-        ),
-        None,
-    )
-
-
-async def _ask_coordinator(session: Session, place: Target, request: Request[R]) -> R:
-    """Ask once: tools repeat their requests."""
-    return await session.router.ask(place, request, within=0, timeout=ASK_TIMEOUT_S)
+    await session.router.ask(place, request, within=0, timeout=ASK_TIMEOUT_S)  # tools ask again
