@@ -16,7 +16,7 @@ from typing import Final
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.topics import Admin
-from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.cluster_client import ClusterClient, raise_refusal
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.core import DEFAULT_MESSAGE_BYTES_MAX
@@ -51,6 +51,18 @@ def name_with_ending(source: str, ending: str) -> str:
         return source + ending
     digest = hashlib.sha256(source.encode()).hexdigest()[:_DIGEST_CHARS]
     return f"{source[: _NAME_CHARS_MAX - len(ending) - _DIGEST_CHARS - 1]}-{digest}{ending}"
+
+
+async def exists(cluster: ClusterClient, name: str) -> bool:
+    """Whether there is such a topic now. To create it, even if it exists, takes a permission that workers
+    need not have.
+
+    Raises:
+        PermissionDenied: the user may not know.
+    """
+    answer = await cluster.metadata([name], timeout=LOOKUP_TIMEOUT_S)
+    raise_refusal(answer, name)
+    return bool(answer.topics)
 
 
 async def replicas_as(cluster: ClusterClient, sources: Sequence[str]) -> int | str:
@@ -103,9 +115,10 @@ class DeadLetterTopics:
         """Make sure that there is such a topic."""
         if name in self._known:
             return
-        config = {"max_message_bytes": await self._bytes_max()}
-        replicas = await replicas_as(self._cluster, self._sources)
-        await Admin(self._cluster).create_topic(name, 1, replicas, config, True, CALL_TIMEOUT_S)
+        if not await exists(self._cluster, name):
+            config = {"max_message_bytes": await self._bytes_max()}
+            replicas = await replicas_as(self._cluster, self._sources)
+            await Admin(self._cluster).create_topic(name, 1, replicas, config, True, CALL_TIMEOUT_S)
         self._known.add(name)
 
     def forget(self) -> None:

@@ -134,6 +134,11 @@ class Queue(Handle):
         self._check_open()
         return await self._core.cancel(task_id)
 
+    async def create(self) -> None:
+        """As :meth:`raftlog.Queue.create`."""
+        self._check_open()
+        await self._core.create()
+
     async def size(self) -> int:
         """As :meth:`raftlog.Queue.size`."""
         self._check_open()

@@ -220,6 +220,17 @@ class Queue(IoHandle[QueueCore]):
         self._check_open()
         return self._io.call(self._core.cancel(task_id), keep=True)
 
+    def create(self) -> None:
+        """Create the queue and its topics of results and dead letters, unless they exist. They are created
+        when somebody needs them, too: call this for workers and callers who may not do that.
+
+        Raises:
+            UnknownTopic: there is no topic of tasks.
+            PermissionDenied: this user may not do it either.
+        """
+        self._check_open()
+        self._io.call(self._core.create())
+
     def size(self) -> int:
         """How many tasks are not finished: those that wait, run, or are delayed."""
         self._check_open()
@@ -233,6 +244,7 @@ class Queue(IoHandle[QueueCore]):
 
         Raises:
             RequestTimeout: some are still under way, and continue.
+            PermissionDenied: the user may not write how a task has ended, so that one is given back.
         """
         self._check_open()
         self._io.call(flush_within(self._core, timeout))

@@ -66,6 +66,7 @@ from raftlog.net.rpc_queues import (
     DescribeQueuesRequest,
     DescribeQueuesResponse,
     TaskRow,
+    transactional_id_of,
 )
 from raftlog.record.rows import as_bytes
 from raftlog.record.runs import Runs
@@ -139,6 +140,8 @@ class QueueCore:
         """Tasks that prepare dead letters and results."""
         self._tracebacks = itertools.count(1)
         self._has_warned = False
+        self._refusal: PermissionDenied | None = None
+        """Why a task could not end, until somebody has flushed."""
         self._is_closed = False
         self._is_inherited = False
         """Through a fork: this is the parent process's."""
@@ -205,7 +208,19 @@ class QueueCore:
             )
             for each in partitions
         ]
-        await asyncio.gather(*requests)
+        if not all(answer.keeps for answer, _ in await asyncio.gather(*requests)):
+            log.warning(
+                "retention does not spare the tasks of queue %s of topic %s, because this user may only read "
+                "the topic: let somebody who may write to it call queue.create()",
+                self.config.group,
+                self.topic,
+            )
+
+    async def create(self) -> None:
+        """See the handles."""
+        await self._begin_in((await self.open()).partitions)
+        await self._result_topic.create()
+        await self._dead_letters.create(self.config.dead_letters or topic_for(self.topic))
 
     async def worker(self) -> Worker:
         """What takes tasks for this process. It waits for brokers that are away, as a worker does that has
@@ -475,7 +490,7 @@ class QueueCore:
         except RaftlogError as error:
             log.error("the result of %r cannot be written: %s", task, error)
             self._hold(-self._unwritten.pop(task, 0))
-            self._return(1, self.config.retry_delay, task)
+            self._not_ended(task, error)
             return
         outputs = [self._result_topic.output(_id_of(task), DONE, value)]
         self._write(task, outputs, partial(self._refit_result, task, outputs))
@@ -510,7 +525,7 @@ class QueueCore:
             outputs = await self._letter_and_result(task, error, topic)
         except RaftlogError as failure:
             log.error("%r cannot become a dead letter now: %s", task, failure)
-            self._return(1, self.config.retry_delay, task)
+            self._not_ended(task, failure)
             return
         log.warning("%r becomes a dead letter: %s", task, text_of(error))
         self._write(task, outputs, partial(self._refit_letter, task, outputs))
@@ -544,7 +559,7 @@ class QueueCore:
         if self._ends is None:
             assert self._worker is not None, "a task has a worker"
             owner = self.owner
-            name = self._transactional_id(owner.worker)
+            name = transactional_id_of(owner.group, owner.worker)
             self._ends = TransactionalEnds(self._cluster, owner, name, self._dead_letters)
         tasks = {task.partition: Runs.of((task.offset,))}
         ended = partial(self._ended, task)
@@ -562,7 +577,14 @@ class QueueCore:
             self._worker.lose(task.partition, tasks)
         else:
             log.error("%r cannot end, and is tried again: %s", task, error)
-            self._return(1, self.config.retry_delay, task)
+            self._not_ended(task, error)
+
+    def _not_ended(self, task: Task, error: RaftlogError) -> None:
+        """Give a task back whose end cannot be written. If a permission is missing, trying again does not
+        help, so whoever flushes next is told."""
+        self._return(1, self.config.retry_delay, task)
+        if isinstance(error, PermissionDenied):
+            self._refusal = error
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         running = self._cluster.spawn(work)
@@ -631,7 +653,7 @@ class QueueCore:
 
     def worker_lost(self, worker: str) -> None:
         """See :class:`~raftlog.client.queue.worker.Returns`."""
-        self._spawn(self._abort(self._transactional_id(worker)))
+        self._spawn(self._abort(transactional_id_of(self.config.group, worker)))
 
     async def _abort(self, transactional_id: str) -> None:
         """End the transaction of a lost worker, which would hold up the results of others until it times
@@ -640,10 +662,6 @@ class QueueCore:
         with suppress(RaftlogError):  # there is none, or it times out
             if (await admin.describe_transaction(transactional_id)).state == "ongoing":
                 await admin.abort_transaction(transactional_id)
-
-    def _transactional_id(self, worker: str) -> str:
-        """Of the transactions in which a worker ends tasks."""
-        return f"{self.config.group[:200]}-{worker}"
 
     # -- questions -------------------------------------------------------------------------------------------
 
@@ -769,7 +787,9 @@ class QueueCore:
         if view is not self._view:
             raise unknown_task(task, self.topic)
         if self._cancels is None:
-            name = f"{self.config.group[:200]}-cancel-{self._cluster.runtime.random.randbytes(12).hex()}"
+            name = transactional_id_of(
+                self.config.group, f"cancel-{self._cluster.runtime.random.randbytes(12).hex()}"
+            )
             owner = TaskOwner(self.topic, view.topic_id, self.config.group, NO_WORKER)
             self._cancels = TransactionalEnds(self._cluster, owner, name, self._dead_letters)
         ended: asyncio.Future[RaftlogError | None] = asyncio.get_running_loop().create_future()
@@ -793,7 +813,17 @@ class QueueCore:
     # -- the end ---------------------------------------------------------------------------------------------
 
     async def flush(self) -> None:
-        """Wait until the ends of all tasks are committed that were said before."""
+        """Wait until the ends of all tasks are committed that were said before.
+
+        Raises:
+            PermissionDenied: a task could not end, and is given back.
+        """
+        await self._flush()
+        refusal, self._refusal = self._refusal, None
+        if refusal is not None:
+            raise refusal
+
+    async def _flush(self) -> None:
         self.collect()
         while self._busy:
             await asyncio.wait(self._busy)
@@ -812,7 +842,7 @@ class QueueCore:
         if self._worker is not None:
             try:
                 async with asyncio.timeout(CLOSE_S):
-                    await self.flush()
+                    await self._flush()
             except TimeoutError:
                 log.warning("queue %s: others repeat tasks whose end no broker has committed", self.topic)
             await self._worker.close()

@@ -36,6 +36,7 @@ from raftlog.errors import (
     from_wire,
 )
 from raftlog.net.connection import RpcConnection
+from raftlog.net.rpc import ITEMS_MAX
 from raftlog.net.rpc_queues import SettledTasks, SettleTasksRequest, SettleTasksResponse
 from raftlog.record.runs import Runs
 
@@ -47,7 +48,8 @@ of tasks."""
 ORDERED_COLLECT_S: Final = 0.005
 """The same if other tasks wait for the end of these, because they have the same key."""
 RANGES_MAX: Final = 5_000
-"""A leader is told of so many ranges at a time: its loop does nothing else meanwhile."""
+"""A leader is told of so many ranges of a partition at a time, and of so many returned tasks: its loop does
+nothing else meanwhile."""
 TRANSACTION_TIMEOUT_MS: Final = 15_000
 _REQUEST_TIMEOUT_S: Final = 10.0
 _CLOSE_S: Final = 5.0
@@ -75,11 +77,13 @@ class _Ended:
     def split(self, term_of: Callable[[int], int]) -> _Ended | None:
         """Leave only as much here as a leader takes in at a time; returns the rest. ``term_of`` gives a
         record's term."""
-        if len(self.done) <= RANGES_MAX:
+        if len(self.done) <= RANGES_MAX and len(self.returned) <= RANGES_MAX:
             return None
         ranges = list(self.done)
         first, others = Runs(ranges[:RANGES_MAX]), Runs(ranges[RANGES_MAX:])
         rest = _Ended(others, newest=self.newest)
+        for offset in sorted(self.returned)[RANGES_MAX:]:
+            rest.returned[offset], rest.given[offset] = self.returned.pop(offset), self.given.pop(offset)
         last = max(first.end - 1, max(self.returned, default=-1))
         self.done, self.newest = first, (last, term_of(last))
         return rest
@@ -180,7 +184,15 @@ class Acknowledgements:
             else:
                 due.setdefault(connection, {})[partition] = ended
         for connection, told in due.items():
-            self._tell(connection, told)
+            part: dict[int, _Ended] = {}
+            count = 0
+            for partition, ended in told.items():
+                size = 1 + len(ended.done) + len(ended.returned)
+                if count + size > ITEMS_MAX:
+                    self._tell(connection, part)
+                    part, count = {}, 0
+                part[partition], count = ended, count + size
+            self._tell(connection, part)
 
     def _term_of(self, partition: int, offset: int) -> int:
         """The term of a task's record; -1: unknown, and nobody asks whether the log has it still."""

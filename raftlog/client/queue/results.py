@@ -19,7 +19,7 @@ from raftlog.client.aio.consumer import Consumer
 from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.consumer.offsets import OffsetFinder
-from raftlog.client.processing.dead_letters import name_with_ending, replicas_as
+from raftlog.client.processing.dead_letters import exists, name_with_ending, replicas_as
 from raftlog.client.processing.work import Output
 from raftlog.client.queue.task import TaskId
 from raftlog.config import DAY_MS, ConsumerConfig
@@ -90,7 +90,9 @@ class ResultTopic:
 
     async def create(self) -> None:
         """Make sure that there is such a topic."""
-        if not self._partitions:
+        if self._partitions:
+            return
+        if not await exists(self._cluster, self.name):
             config = {
                 "cleanup_policy": "compact,delete",
                 "retention_ms": DAY_MS,
@@ -99,8 +101,8 @@ class ResultTopic:
             count = len(self._topic.partitions)
             replicas = await replicas_as(self._cluster, [self._topic.name])
             await Admin(self._cluster).create_topic(self.name, count, replicas, config, True, CALL_TIMEOUT_S)
-            view = await self._cluster.topic(self.name, timeout=CALL_TIMEOUT_S)
-            self._partitions = len(view.partitions)
+        view = await self._cluster.topic(self.name, timeout=CALL_TIMEOUT_S)
+        self._partitions = len(view.partitions)
 
     def forget(self) -> None:
         """Look for the topic again: somebody has deleted it."""

@@ -782,6 +782,35 @@ def test_the_size_is_right_while_leaders_change(world: QueueWorld) -> None:
     assert world.run(watch(), "watcher") == {30}
 
 
+def test_many_tasks_are_given_back_in_several_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outcomes, "RANGES_MAX", 7)
+    monkeypatch.setattr(outcomes, "ITEMS_MAX", 20)
+    count, told = 120, list[int]()
+    tell = outcomes.Acknowledgements._tell
+
+    def look(self: Any, connection: Any, ended: Any) -> None:
+        told.append(sum(1 + len(each.returned) for each in ended.values()))
+        tell(self, connection, ended)
+
+    monkeypatch.setattr(outcomes.Acknowledgements, "_tell", look)
+
+    async def give_back() -> None:
+        async with world.log("ann") as log, log.queue(TOPIC) as queue:
+            await queue.put_many([b"x"] * count, keys=[b"%d" % each for each in range(count)])
+            for attempt in (1, 2):
+                tasks: list[Task] = []
+                while len(tasks) < count:
+                    tasks += await queue.take(count)
+                assert {task.attempt for task in tasks} == {attempt}
+                for task in tasks:
+                    task.retry(0)
+                await queue.flush()
+
+    with QueueWorld(1, partitions=4) as world:
+        world.run(give_back(), "ann")
+    assert 8 < max(told) <= 20
+
+
 def test_many_gaps_are_closed_in_several_requests(world: QueueWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outcomes, "RANGES_MAX", 7)
     count, told = 300, list[int]()
