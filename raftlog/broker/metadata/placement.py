@@ -5,20 +5,26 @@ Priorities, each of which decides only what the earlier ones leave open:
 1. replicas of a partition on distinct nodes (a node is what fails together), as far as there are nodes;
 2. spread over zones as evenly as possible;
 3. the broker with the fewest replicas;
-4. the broker that shares the fewest partitions with those chosen: when one fails, its load spreads;
-5. a rotation by partition number.
+4. of the next few in turn, the broker that shares the fewest partitions with those chosen: when one fails,
+   its load spreads;
+5. the broker that has waited longest.
 
 Then the preferred leaders are chosen so evenly that no broker has two more than another one that could take
-one over.
+one over. The time for a replica does not grow with the number of brokers, only with that of zones.
 """
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from bisect import insort
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from raftlog.errors import ConfigError, InvalidReplicationFactor
+
+_COMPARED_MAX: Final = 6
+"""So many of a zone's least loaded brokers are compared for one replica."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,47 +65,66 @@ def place_replicas(
             brokers=len(brokers),
         )
     ranked = sorted(brokers, key=lambda broker: broker.id)
-    replicas = {broker.id: broker.replicas for broker in ranked}
-    shared: Counter[tuple[int, int]] = Counter()
-    placement = [_choose(index, replication_factor, ranked, replicas, shared) for index in range(partitions)]
+    queues = _Queues(ranked)
+    placement = [queues.take(replication_factor) for _ in range(partitions)]
     _choose_leaders(placement, {broker.id: broker.leaders for broker in ranked})
     return placement
 
 
-def _choose(
-    index: int,
-    replication_factor: int,
-    ranked: Sequence[BrokerInfo],
-    replicas: dict[int, int],
-    shared: Counter[tuple[int, int]],
-) -> list[int]:
-    """Brokers for one partition. Counts them in ``replicas``, by broker, and ``shared``, by pair of
-    brokers."""
-    rank = {broker.id: (position - index) % len(ranked) for position, broker in enumerate(ranked)}
-    nodes: Counter[str] = Counter()
-    zones: Counter[str] = Counter()
-    left = list(ranked)
-    chosen: list[int] = []
-    for _ in range(replication_factor):
-        best = min(
-            left,
-            key=lambda each: (
-                nodes[each.node_id],
-                zones[each.zone],
-                replicas[each.id],
-                sum(shared[each.id, other] for other in chosen),
-                rank[each.id],
-            ),
-        )
-        left.remove(best)
-        nodes[best.node_id] += 1
-        zones[best.zone] += 1
-        replicas[best.id] += 1
-        for other in chosen:
-            shared[best.id, other] += 1
-            shared[other, best.id] += 1
-        chosen.append(best.id)
-    return chosen
+class _Queues:
+    """The brokers of each zone, in the order in which they should get replicas."""
+
+    def __init__(self, brokers: Sequence[BrokerInfo]) -> None:
+        self._zones: dict[str, list[tuple[int, int, int, str]]] = {}
+        """Zone -> (replicas, turn, id, node) of its brokers, sorted."""
+        for turn, broker in enumerate(brokers):
+            self._zones.setdefault(broker.zone, []).append((broker.replicas, turn, broker.id, broker.node_id))
+        for queue in self._zones.values():
+            queue.sort()
+        self._turn = len(brokers)
+        self._shared: dict[int, dict[int, int]] = {broker.id: {} for broker in brokers}
+        """Broker -> another one -> how many of the new partitions both have."""
+
+    def take(self, count: int) -> list[int]:
+        """Brokers for one partition."""
+        chosen: list[int] = []
+        nodes: list[str] = []
+        zones: list[str] = []
+        served = []
+        for _ in range(count):
+            zone, position = self._find_best(chosen, nodes, zones)
+            replicas, _, broker_id, node_id = self._zones[zone].pop(position)
+            self._turn += 1
+            served.append((zone, (replicas + 1, self._turn, broker_id, node_id)))
+            mine = self._shared[broker_id]
+            for other in chosen:
+                mine[other] = self._shared[other][broker_id] = mine.get(other, 0) + 1
+            chosen.append(broker_id)
+            nodes.append(node_id)
+            zones.append(zone)
+        for zone, entry in served:
+            insort(self._zones[zone], entry)
+        return chosen
+
+    def _find_best(self, chosen: list[int], nodes: list[str], zones: list[str]) -> tuple[str, int]:
+        """(zone, position in its queue) of the next broker for a partition that has these so far."""
+        best: tuple[int, int, int, int, int, str, int] | None = None
+        for zone, queue in self._zones.items():
+            in_zone, compared = zones.count(zone), 0
+            for position, (replicas, turn, broker_id, node_id) in enumerate(queue):
+                if best is not None and not best[0] and (in_zone, replicas) > best[1:3]:
+                    break
+                on_node, shared, mine = nodes.count(node_id), 0, self._shared[broker_id]
+                for other in chosen:
+                    shared += mine.get(other, 0)
+                key = on_node, in_zone, replicas, shared, turn, zone, position
+                if best is None or key < best:
+                    best = key
+                compared += not on_node
+                if compared == _COMPARED_MAX or not (on_node or shared):
+                    break
+        assert best is not None, "there are enough brokers"
+        return best[5:]
 
 
 def _choose_leaders(placement: list[list[int]], leaders: dict[int, int]) -> None:
@@ -110,41 +135,60 @@ def _choose_leaders(placement: list[list[int]], leaders: dict[int, int]) -> None
     last by one. When no chain is left, no placement of leaders on these replicas is more even (Harvey et
     al., "Semi-matchings for bipartite graphs and load balancing", 2003).
     """
-    for brokers in placement:
-        _put_first(brokers, min(brokers, key=lambda each: leaders[each]))
+    led: dict[int, dict[int, list[int]]] = {broker_id: {} for broker_id in leaders}
+    for index, brokers in enumerate(placement):
+        _put_first(brokers, min(brokers, key=leaders.__getitem__))
         leaders[brokers[0]] += 1
-    improved = True
-    while improved:
-        improved = any(
-            _hand_over(placement, leaders, giver)
-            for giver in sorted(leaders, key=lambda each: -leaders[each])
-        )
+        led[brokers[0]][index] = brokers
+    done: set[int] = set()
+    while len(done) < len(leaders):
+        most, least = max(leaders[each] for each in leaders.keys() - done), min(leaders.values())
+        if most - least < 2:
+            return
+        for giver in [each for each in leaders if leaders[each] == most]:
+            if giver not in done:
+                _hand_over(led, leaders, giver, done)
 
 
-def _hand_over(placement: list[list[int]], leaders: dict[int, int], giver: int) -> bool:
-    """Carry out the shortest chain from ``giver`` that evens out, found breadth first; False if there is
-    none."""
-    led: dict[int, list[list[int]]] = {}
-    for brokers in placement:
-        led.setdefault(brokers[0], []).append(brokers)
-    reached: dict[int, list[int] | None] = {giver: None}  # broker -> the partition that would be handed to it
+def _hand_over(
+    led: dict[int, dict[int, list[int]]], leaders: dict[int, int], giver: int, done: set[int]
+) -> None:
+    """Carry out the shortest chain from ``giver`` that evens out, found breadth first. If there is none, no
+    broker that it reaches has one, or is the way to one: these are added to ``done``.
+
+    Args:
+        led: broker -> the partitions that it leads, by index.
+        leaders: broker -> how many it leads, those of other topics included.
+        giver: leads as many as any that is not done.
+        done: brokers that stay as they are.
+    """
+    reached: dict[int, tuple[int, int] | None] = {giver: None}  # broker -> (from whom, which partition)
     queue = deque([giver])
     while queue:
         holder = queue.popleft()
-        if leaders[holder] <= leaders[giver] - 2:
-            leaders[giver] -= 1
-            leaders[holder] += 1
-            while (handed := reached[holder]) is not None:
-                previous = handed[0]
-                _put_first(handed, holder)
-                holder = previous
-            return True
-        for brokers in led.get(holder, ()):
-            for follower in brokers[1:]:
-                if follower not in reached:
-                    reached[follower] = brokers
-                    queue.append(follower)
-    return False
+        for index, brokers in led[holder].items():
+            for follower in brokers:
+                if follower in reached or follower in done:
+                    continue
+                reached[follower] = holder, index
+                if leaders[follower] <= leaders[giver] - 2:
+                    leaders[giver] -= 1
+                    leaders[follower] += 1
+                    _hand_back(led, reached, follower)
+                    return
+                queue.append(follower)
+    done.update(reached)
+
+
+def _hand_back(
+    led: dict[int, dict[int, list[int]]], reached: dict[int, tuple[int, int] | None], taker: int
+) -> None:
+    """Carry out a chain, from its end."""
+    while (link := reached[taker]) is not None:
+        holder, index = link
+        brokers = led[taker][index] = led[holder].pop(index)
+        _put_first(brokers, taker)
+        taker = holder
 
 
 def _put_first(brokers: list[int], leader: int) -> None:
