@@ -153,7 +153,7 @@ def start(
     Args:
         name: the cluster's name.
         brokers: the number of brokers. Default: one on every node of the Ray cluster, also on nodes that are
-            added later.
+            added later, up to 30. More join when data or load ask for it.
         data_dir: where brokers keep their data, on every node (each node expands ``~`` and ``$VARIABLES``
             itself). Default: the environment variable RAFTLOG_DATA_DIR, or the last directory of this
             cluster, or the user's data folder.

@@ -113,7 +113,7 @@ MUTATIONS: Final = (
     Mutation(
         "a busy broker is taken for a silent one",
         "raftlog.broker.replication.liveness",
-        "return heard.at_ms",
+        "return heard.until_ms(self._now_ms()) if heard.pause_ms else heard.at_ms",
         "return 0",
         ("kill",),
         {"work_seconds": 0.0025},

@@ -62,6 +62,8 @@ class SimCluster:
         work_seconds: how long a broker's loop is busy for each request, for each Raft message that it sends
             or receives, and for each replica that it opens or processes. 0: work takes no time.
         level: brokers that start from now on are of a release with this highest feature level; 0: this one.
+        zones: broker id -> its zone, if it has one.
+        transient: the brokers on nodes that may be taken away.
         store: the object store of clusters that have an archive.
         users: client id -> principal. Clients with these ids are taken for users who have logged in, and not
             for processes that know the cluster's secret.
@@ -98,6 +100,8 @@ class SimCluster:
         """Checks all invariants after every event."""
         self.work_seconds = work_seconds
         self.level = 0
+        self.zones: dict[int, str] = {}
+        self.transient: set[int] = set()
         self.store = SimStore(random.Random(f"{seed}/store"), partial(self.loop.wall_ms, "store"))
         self.store.on_remove = self.invariants.removed_from_archive
         self.users: dict[str, str] = {}
@@ -155,7 +159,7 @@ class SimCluster:
             self.runtime(name, name),
             self.disks[broker_id],
             config=self.config,
-            place=BrokerPlace(host=name, port=PORT, node_id=name),
+            place=BrokerPlace(name, PORT, name, self.zones.get(broker_id, ""), broker_id in self.transient),
             storage=self.storage,
             broker_class=_of_release(self._broker_class, self.level),
         )

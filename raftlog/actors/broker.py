@@ -65,6 +65,7 @@ class BrokerLaunch(msgspec.Struct, frozen=True):
         zone: availability zone of the node, empty if unknown.
         config: settings of the broker.
         ephemeral: whether the data are deleted with the cluster.
+        is_transient: whether the node may be taken away at any time.
     """
 
     cluster: str
@@ -75,6 +76,7 @@ class BrokerLaunch(msgspec.Struct, frozen=True):
     zone: str = ""
     config: dict[str, object] = {}
     ephemeral: bool = False
+    is_transient: bool = False
 
 
 class BrokerInfo(msgspec.Struct, frozen=True):
@@ -153,13 +155,24 @@ def set_aside(data_dir: str, cluster_id: str) -> list[str]:
     return renamed
 
 
+def _name_folder(folder: Path, broker_id: int) -> None:
+    target = folder.with_name(f"broker-{broker_id}")
+    if target.exists():  # an earlier task that had timed out has created it meanwhile
+        shutil.rmtree(folder)
+    else:
+        folder.rename(target)
+
+
 async def _join(folder: Path, plan: JoiningPlan, node_id: str, zone: str) -> int:
+    """Raises DataDirLocked while another node that sees the same directory joins there."""
     disk = RealDisk(folder)
     try:
-        identity = await join(real_runtime(), disk, plan, node_id=node_id, zone=zone)
+        await disk.lock()
+        broker_id = (await join(real_runtime(), disk, plan, node_id=node_id, zone=zone)).broker_id
+        _name_folder(folder, broker_id)
     finally:
         await disk.close()
-    return identity.broker_id
+    return broker_id
 
 
 @ray.remote
@@ -167,13 +180,7 @@ def join_cluster(data_dir: str, plan: JoiningPlan, zone: str) -> int:
     """Runs on a node: creates a data directory for a new broker of a running cluster, and returns the
     broker's id."""
     folder = resolve_data_dir(data_dir) / "joining"
-    broker_id = asyncio.run(_join(folder, plan, ray.get_runtime_context().get_node_id(), zone))
-    target = broker_folder(data_dir, broker_id)
-    if target.exists():  # an earlier task that had timed out has created it meanwhile
-        shutil.rmtree(folder)
-    else:
-        folder.rename(target)
-    return broker_id
+    return asyncio.run(_join(folder, plan, ray.get_runtime_context().get_node_id(), zone))
 
 
 @ray.remote
@@ -298,6 +305,7 @@ class BrokerHost:
                 host=launch.host,
                 node_id=ray.get_runtime_context().get_node_id(),
                 zone=launch.zone,
+                is_transient=launch.is_transient,
             )
             broker = await start_broker(
                 real_runtime(),

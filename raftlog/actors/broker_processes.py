@@ -72,7 +72,7 @@ class ClusterSpec(msgspec.Struct, frozen=True):
 
     Args:
         name: name of the cluster.
-        brokers: number of brokers; None for ``brokers_per_node`` on every node, also when nodes come and go.
+        brokers: number of brokers; None: as many as nodes, data and load ask for, also when these change.
         data_dir: the cluster's data directory on every node. Each node expands ``~`` and ``$VARIABLES``
             itself.
         ephemeral: whether the data are deleted with the cluster.
@@ -127,11 +127,17 @@ class ClusterSpec(msgspec.Struct, frozen=True):
 
 
 class RayNode(msgspec.Struct, frozen=True):
-    """A node of the Ray cluster: its address in Ray, and its availability zone or ""."""
+    """A node of the Ray cluster: its address in Ray, its availability zone or "", and whether it may be
+    taken away at any time."""
 
     node_id: str
     host: str
     zone: str
+    is_transient: bool = False
+
+    def seen(self, disks: Iterable[int] = (), *, draining: bool = False) -> Node:
+        """As the controller knows it."""
+        return Node(self.node_id, self.zone, draining, frozenset(disks), self.is_transient)
 
 
 class RayBrokerProcesses:
@@ -180,7 +186,7 @@ class RayBrokerProcesses:
         busy = {each for each in self._in_progress if isinstance(each, int)}
         return ObservedProcesses(
             {
-                node_id: Node(node_id, self._nodes[node_id].zone, node_id in draining, frozenset(disks))
+                node_id: self._nodes[node_id].seen(disks, draining=node_id in draining)
                 for node_id, disks in self._disks.items()
             },
             frozenset(self.running.keys() | busy),
@@ -243,14 +249,15 @@ class RayBrokerProcesses:
             logger.warning("%s has data of the cluster before, which are not used any more", path)
 
     async def probe(self, node_ids: Iterable[str]) -> list[NodeProbe]:
-        """Ask nodes for their version of raftlog and for the data that they have.
+        """Ask nodes for their version of raftlog and for the data that they have. Nodes that go meanwhile are
+        left out: among hundreds, one always does.
 
         Raises:
             IncompatibleVersion: a node cannot run raftlog, or has another version.
             DataDirError, StorageFailed: a node cannot read its data directory.
             RequestTimeout: a node does not answer.
         """
-        where = self.spec.data_dir, self.spec.name
+        where, node_ids = (self.spec.data_dir, self.spec.name), list(node_ids)
         asked = [
             asyncio.to_thread(probe_here, *where)  # a task would need a new process
             if node_id == ray.get_runtime_context().get_node_id()
@@ -258,19 +265,15 @@ class RayBrokerProcesses:
             for node_id in node_ids
         ]
         try:
-            probes: list[NodeProbe] = await asyncio.wait_for(asyncio.gather(*asked), FIRST_CALL_TIMEOUT_S)
-        except RayError as error:
-            if isinstance(cause := getattr(error, "cause", None), RaftlogError):
-                raise cause from None
-            raise IncompatibleVersion(
-                f"a node of the Ray cluster cannot run raftlog ({error}): install it in the image or "
-                "environment of every node"
-            ) from error
+            answers = await asyncio.wait_for(
+                asyncio.gather(*asked, return_exceptions=True), FIRST_CALL_TIMEOUT_S
+            )
         except TimeoutError:
             raise RequestTimeout(
                 f"a node of the Ray cluster has not listed its data within {FIRST_CALL_TIMEOUT_S:g} s",
                 hint="try again: a busy node takes long to start a task; `ray status` lists the nodes",
             ) from None
+        probes = _of_living_nodes(dict(zip(node_ids, answers, strict=True)))
         versions = {probe.version for probe in probes}
         if versions - {software_version()}:
             raise IncompatibleVersion(
@@ -366,6 +369,7 @@ class RayBrokerProcesses:
             zone=node.zone,
             config=self.spec.config,
             ephemeral=self.spec.ephemeral,
+            is_transient=node.is_transient,
         )
         options = broker_options(self.spec.name, broker_id, node.node_id)
         return BrokerActor.options(**options).remote(launch)
@@ -483,7 +487,7 @@ class RayBrokerProcesses:
             await asyncio.sleep(_RETRY_S)
             return
         self.add_running(broker_id, actor, info)
-        self.share_addresses()
+        self._share_addresses(broker_id)
 
     async def _ask_first(self, actor: Actor, node_id: str) -> bool:
         """Whether an actor, whose process may not run yet, has its data.
@@ -523,11 +527,11 @@ class RayBrokerProcesses:
         self.running[broker_id] = (actor, info)
         self._run_once(("watch", broker_id), self._watch(broker_id, actor))
 
-    def share_addresses(self) -> None:
-        """Send every broker the addresses of the others."""
-        addresses = {broker_id: info.address for broker_id, (_, info) in self.running.items()}
-        for actor, _ in self.running.values():
-            actor.learn.remote(addresses)
+    def _share_addresses(self, broker_id: int) -> None:
+        """Tell a broker that has started where the others are. They hear of it when it connects, or from the
+        brokers that vote."""
+        addresses = {each: info.address for each, (_, info) in self.running.items()}
+        self.running[broker_id][0].learn.remote(addresses)
 
     async def find_alive(self, broker_id: int) -> Actor | None:
         """The actor of a broker that runs already, because a previous metadata actor has started it. None if
@@ -594,6 +598,23 @@ class RayBrokerProcesses:
         ray.kill(actor)
 
 
+def _of_living_nodes(answers: Mapping[str, NodeProbe | BaseException]) -> list[NodeProbe]:
+    """The answers of nodes, by their ids. Raises the error of a node that is still alive."""
+    for node_id, error in answers.items():
+        if not isinstance(error, BaseException):
+            continue
+        if isinstance(cause := getattr(error, "cause", None), RaftlogError):
+            raise cause from None
+        if not isinstance(error, RayError):
+            raise error
+        if node_id in alive_nodes():
+            raise IncompatibleVersion(
+                f"a node of the Ray cluster cannot run raftlog ({error}): install it in the image or "
+                "environment of every node"
+            ) from error
+    return [each for each in answers.values() if isinstance(each, NodeProbe)]
+
+
 def _timeout_message(node_id: str, seconds: float = CALL_TIMEOUT_S) -> str:
     """A message for a TimeoutError, which has none."""
     return f"its actor was not placed on node {node_id}, or did not answer, within {seconds:g} s"
@@ -614,6 +635,7 @@ def alive_nodes() -> dict[str, RayNode]:
             node["NodeID"],
             node["NodeManagerAddress"],
             str(node.get("Labels", {}).get("ray.io/availability-zone", "")),
+            node.get("Labels", {}).get("ray.io/market-type") == "spot",
         )
         for node in ray.nodes()
         if node["Alive"] and node["Resources"].get("CPU", 0) > 0

@@ -11,6 +11,7 @@ from raftlog.actors.broker import NodeProbe
 from raftlog.actors.broker_processes import ClusterSpec, RayNode
 from raftlog.broker.bootstrap.founding import FoundingPlan, decide, half_restored, may_run
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, can_elect, newest
+from raftlog.controller.sizing import choose_nodes, usual_brokers
 from raftlog.errors import ConfigError, DataDirError, DataNotNew, ForeignDataDir
 from raftlog.storage.identity import Identity
 
@@ -64,7 +65,8 @@ def plan_cluster(
                     "move away the directory that does not belong to it"
                 )
             where.setdefault(broker_id, []).append(probe.node_id)
-    count = spec.brokers if spec.brokers is not None else len(nodes) * spec.brokers_per_node
+    sites = [node.seen() for node in nodes.values()]
+    count = spec.brokers if spec.brokers is not None else usual_brokers(sites, spec.brokers_per_node)
     if not found:
         if damaged := [folder for probe in probes for folder in probe.damaged]:
             raise DataDirError(f"the identities of brokers are damaged: {', '.join(damaged)}")
@@ -85,19 +87,19 @@ def plan_cluster(
     # Otherwise a missing identity was lost, and the directory must not be founded again.
     is_founding = not set(may_run(plan, found)) <= {each for each in found if found[each] is not None}
     is_founding |= interrupted is not None
-    node_ids = sorted(nodes)
-    load = Counter(dict.fromkeys(node_ids, 0))
-    assigned = {}
     recent = newest(logs.values())
-    left = () if recent is None else recent.left
-    for broker_id in may_run(plan, found):
-        if broker_id in left:
-            continue  # its node is back, and may get a new broker
-        # Nodes that share a machine or a file system see the same directories: spread the brokers over
-        # them.
-        node_id = min(where.get(broker_id, node_ids), key=lambda node_id: (load[node_id], node_id))
-        load[node_id] += 1
-        assigned[broker_id] = nodes[node_id]
+    left = () if recent is None else recent.left  # their nodes are back, and may get new brokers
+    brokers = [broker_id for broker_id in may_run(plan, found) if broker_id not in left]
+    load: Counter[str] = Counter()
+    assigned = {}
+    for broker_id in brokers:
+        if broker_id in where:
+            # Nodes that share a machine or a file system see the same directories: spread the brokers.
+            node_id = next(choose_nodes([nodes[each].seen() for each in where[broker_id]], load, 1))
+            load[node_id] += 1
+            assigned[broker_id] = nodes[node_id]
+    free = choose_nodes(sites, load, spec.brokers_per_node)
+    assigned = {broker_id: assigned.get(broker_id) or nodes[next(free)] for broker_id in brokers}
     _check_majority(spec, plan, found, assigned, logs)
     return ClusterPlan(plan, assigned, is_founding, recent)
 

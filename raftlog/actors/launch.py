@@ -140,7 +140,7 @@ def start(options: StartOptions) -> Bootstrap:
             raise AlreadyRunning(f"cluster {name!r} runs already, with its data in {running.data_dir}")
     _log_origin(name, origin)
     kept = ", ".join(
-        f"{field}={'one on each node' if (field, value) == ('brokers', None) else value}"
+        f"{field}={'as many as needed' if (field, value) == ('brokers', None) else value}"
         for field, value in spec.unlike(running, str(usual_dir)).items()
     )
     if kept:

@@ -45,6 +45,7 @@ from raftlog.config import BrokerConfig
 from raftlog.controller.controller import Controller, PlannedMove
 from raftlog.controller.reconcile import Policy, StartBroker
 from raftlog.controller.sampling import cluster_samples
+from raftlog.controller.sizing import USUAL_NODES
 from raftlog.errors import (
     ArchiveInUse,
     ArchiveUnavailable,
@@ -313,7 +314,9 @@ class ClusterHost:
             logger.warning("cluster %s: %s", processes.spec.name, warning)
         others = directories_of_others(processes.plan.cluster_id, known)
         is_emptied = any(each.is_asked for each in known)
-        self._origin = Origin(how, processes.spec.data_dir, others, is_emptied, archive.warnings)
+        serving = len({info.node_id for _, info in processes.running.values()})
+        share = (serving, len(nodes)) if processes.spec.brokers is None and len(nodes) > USUAL_NODES else None
+        self._origin = Origin(how, processes.spec.data_dir, others, is_emptied, archive.warnings, share)
         log_event(
             logger,
             logging.INFO,
@@ -335,6 +338,7 @@ class ClusterHost:
 
     async def _plan(self, nodes: dict[str, RayNode], probes: list[NodeProbe]) -> ClusterPlan:
         logs = await self._processes.read_logs(probes)
+        nodes = {probe.node_id: nodes[probe.node_id] for probe in probes}  # others have gone meanwhile
         has_archive = self._find_archive() is not None
         return plan_cluster(self._processes.spec, nodes, probes, logs, has_archive=has_archive)
 

@@ -18,10 +18,17 @@ class Origin(msgspec.Struct, frozen=True):
     """Whether it was founded where an earlier cluster with the same name had its data, which are gone."""
     warnings: list[str] = []
     """What its archive lacked, or why it runs without that."""
+    share: tuple[int, int] | None = None
+    """(nodes with brokers, all nodes), if raftlog has chosen among them."""
 
     def __str__(self) -> str:
         how = "runs already" if self.how == "adopted" else self.how
         said = f"{how}, with its data in {self.data_dir}"
+        if self.share is not None:
+            said += (
+                f"; brokers run on {self.share[0]} of {self.share[1]} nodes, and more join when data or load "
+                "ask for it (or say brokers=N)"
+            )
         if self.how != "founded":
             return said
         if self.is_emptied:

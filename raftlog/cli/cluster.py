@@ -26,7 +26,7 @@ def start(
     cluster: ClusterOption = "default",
     brokers: Annotated[
         int | None,
-        typer.Option("--brokers", "-b", min=1, help="Brokers to start; one per node if not given."),
+        typer.Option("--brokers", "-b", min=1, help="Brokers to start; else one per node, up to about 30."),
     ] = None,
     data_dir: Annotated[
         Path | None,

@@ -239,9 +239,8 @@ class Planner:
 
     def _cost(self, brokers: Iterable[int]) -> _Cost:
         sites = [self._brokers[each] for each in brokers]
-        nodes = Counter(broker.node_id for broker in sites)
-        zones = Counter(broker.zone for broker in sites)
-        return sum(n * n for n in nodes.values()), sum(n * n for n in zones.values())
+        nodes, zones = [broker.node_id for broker in sites], [broker.zone for broker in sites]
+        return sum(map(nodes.count, nodes)), sum(map(zones.count, zones))
 
     def _least_cost(self, count: int) -> _Cost:
         """A lower bound for the cost of ``count`` replicas: they are spread as evenly as nodes and zones
@@ -447,7 +446,7 @@ class Planner:
 
     def balance_leaders(self) -> None:
         """Priority 5: change preferred leaders, along chains of partitions (see
-        :func:`raftlog.broker.metadata.placement.place`)."""
+        :func:`raftlog.broker.metadata.placement.place_replicas`)."""
         for number, planned in enumerate(self._planned):
             if planned and self._brokers[planned[0]].state is not BrokerState.ALIVE:
                 self._prefer_staying_broker(number, Reason.LEADERS)

@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.controller.observer import CALL_TIMEOUT_S, Observer
 from raftlog.controller.reconcile import (
     Action,
     AssignReplicas,
@@ -31,13 +32,12 @@ from raftlog.controller.reconcile import (
     broker_states,
     brokers_to_start,
     decide,
-    is_settled,
+    find_work,
     plan_moves,
 )
 from raftlog.controller.sampling import ClusterView, log_changes
 from raftlog.errors import RaftlogError, StaleController
 from raftlog.net.rpc import MetadataCommandRequest
-from raftlog.net.rpc_cluster import ImageRequest, ImageResponse, LedRow, ReportRequest, ReportResponse
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import (
     AlterPartition,
@@ -50,14 +50,14 @@ from raftlog.telemetry.logs import log_event
 
 logger = logging.getLogger("raftlog.controller")
 
-CALL_TIMEOUT_S: Final = 5.0
-REPORT_TIMEOUT_S: Final = 1.0
 BUSY_S: Final = 0.5
 """Interval of the loop while something has to be done or is in progress."""
 IDLE_S: Final = 2.0
 YIELD_S: Final = 15.0
 _THREAD_PARTITIONS: Final = 2000
-"""With more partitions a decision would block the event loop for too long."""
+"""With more partitions a plan would block the event loop for too long."""
+_COMMANDS_AT_ONCE: Final = 100
+"""So many share their way through the metadata group, and to every broker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,8 +127,8 @@ class Controller:
         self._policy = policy or Policy()
         self._loop = asyncio.get_running_loop()
         self._wake = asyncio.Event()
-        self._image: MetadataState | None = None
-        self._away_since_ms: dict[int, int] = {}
+        self._observer = Observer(client)
+        self._away_since_ms: Mapping[int, int] = {}
         self._epoch: int | None = None
         self._yields_until = 0.0
         self.settled_since: float | None = None
@@ -159,19 +159,19 @@ class Controller:
             RaftlogError: the cluster could not be observed, or an action failed.
         """
         processes = await self._processes.observe()
-        if missing := brokers_to_start(self._image, processes.nodes, processes.processes):
+        if missing := brokers_to_start(self._observer.image, processes.nodes, processes.processes):
             for action in missing:
                 await self._processes.start(
                     action
                 )  # before anything else: without brokers there are no metadata
             processes = await self._processes.observe()  # brokers that were just started are not away
-        image, observed = await self._observe(processes)
-        before, self.view = self.view, ClusterView(image, observed, self._loop.time())
+        image, observed = await self._observe(self._observer, processes)
+        self._away_since_ms = observed.away_since_ms
+        agenda = self._observer.agenda
+        before, self.view = self.view, ClusterView(image, observed, self._loop.time(), +agenda.held)
         log_changes(logger, before, self.view)
-        if self.settled_since is not None and not observed.away_since_ms and self.view.equals(before):
-            return []  # to find that out again would take long for thousands of partitions
         actions = await self._decide(image, observed)
-        if actions or self.seen != image.applied_index or not is_settled(image, observed):
+        if actions or self.seen != image.applied_index or agenda.is_outdated or agenda.unsettled():
             self.settled_since = None
         elif self.settled_since is None:
             self.settled_since = self._loop.time()
@@ -185,9 +185,9 @@ class Controller:
         Raises:
             RaftlogError: no broker has the metadata.
         """
-        image, observed = await self._observe(await self._processes.observe())
+        image, observed = await self._observe(Observer(self._client), await self._processes.observe())
         states = broker_states(image, observed, self._now_ms(), self._policy)
-        moves = await asyncio.to_thread(plan_moves, image, observed, states)
+        moves = (await asyncio.to_thread(find_work, image, observed, states)).moves
         names = {topic.topic_id: topic.name for topic in image.topics.values()}
         return [
             PlannedMove(
@@ -207,65 +207,50 @@ class Controller:
         Raises:
             RaftlogError: no broker has the metadata.
         """
-        return (await self._newest_image())[0]
+        return (await Observer(self._client).newest_image())[0]
 
     # -- observing -------------------------------------------------------------------------------------------
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)
 
-    async def _observe(self, processes: ObservedProcesses) -> tuple[MetadataState, ObservedCluster]:
-        image, answer = await self._newest_image()
-        reports = await asyncio.gather(*(self._report(broker_id) for broker_id in image.brokers))
-        answers = [report for report in reports if report is not None]
+    async def _observe(
+        self, observer: Observer, processes: ObservedProcesses
+    ) -> tuple[MetadataState, ObservedCluster]:
+        look = await observer.look()
         # A broker that has just lost its data may still count as heard. It must not get new replicas.
-        running = frozenset(report.broker.id for report in answers).union(set(answer.heard) - processes.gone)
+        running = look.answering | (look.heard - processes.gone)
         now_ms = self._now_ms()
-        before = self._away_since_ms
-        self._away_since_ms = {
+        away_since_ms = {
             # A broker that is starting is not away: to replace it would take as long.
-            broker_id: now_ms if broker_id in processes.starting else before.get(broker_id, now_ms)
-            for broker_id in image.brokers
+            broker_id: now_ms
+            if broker_id in processes.starting
+            else self._away_since_ms.get(broker_id, now_ms)
+            for broker_id in look.image.brokers
             if broker_id not in running
         }
-        led: dict[int, LedRow] = {row.replica_id: row for report in answers for row in report.leads}
-        away = dict(self._away_since_ms)
-        return image, ObservedCluster(
+        return look.image, ObservedCluster(
             processes.nodes,
             processes.processes,
             running,
-            away,
+            away_since_ms,
             processes.gone,
-            led,
+            observer.agenda.led(),
             processes.is_joining,
-            frozenset(answer.voters),
+            look.voters,
+            dict(observer.loads),
         )
-
-    async def _newest_image(self) -> tuple[MetadataState, ImageResponse]:
-        """The metadata, and what else their leader has said."""
-        await self._client.metadata([], timeout=CALL_TIMEOUT_S)  # updates the brokers' addresses
-        known = -1 if self._image is None else self._image.applied_index
-        answer, payload = await self._client.call_leader(
-            self._client.metadata_view, ImageRequest(known), timeout=CALL_TIMEOUT_S
-        )
-        if answer.version != known or self._image is None:
-            self._image = MetadataState.restore(payload)
-        return self._image, answer
-
-    async def _report(self, broker_id: int) -> ReportResponse | None:
-        try:
-            async with asyncio.timeout(REPORT_TIMEOUT_S):
-                connection = await self._client.connections.to(broker_id)
-                answer, _ = await self._client.call(connection, ReportRequest(), timeout=REPORT_TIMEOUT_S)
-        except (RaftlogError, TimeoutError):
-            return None  # it is away or slow, or only this controller cannot reach it
-        return answer
 
     async def _decide(self, image: MetadataState, observed: ObservedCluster) -> list[Action]:
-        arguments = image, observed, self._now_ms(), self._policy
-        if sum(len(topic.partitions) for topic in image.topics.values()) > _THREAD_PARTITIONS:
-            return await asyncio.to_thread(decide, *arguments)
-        return decide(*arguments)
+        agenda, now_ms = self._observer.agenda, self._now_ms()
+        states = broker_states(image, observed, now_ms, self._policy)
+        if agenda.needs_plan(image, states, now_ms):
+            if agenda.partitions > _THREAD_PARTITIONS:
+                moves = await asyncio.to_thread(plan_moves, image, observed, states)
+            else:
+                moves = plan_moves(image, observed, states)
+            agenda.take_plan(moves, image, states, self._now_ms())
+        return decide(image, observed, now_ms, self._policy, agenda.work())
 
     # -- acting ----------------------------------------------------------------------------------------------
 
@@ -301,24 +286,29 @@ class Controller:
     async def _change(self, commands: list[AssignReplicas | RemoveLostBroker]) -> None:
         epoch = self._epoch
         assert epoch is not None, "in control"
-        for action in commands:
-            event = "partition_assigned" if isinstance(action, AssignReplicas) else "broker_removed"
-            log_event(logger, logging.INFO, event, "controller %d: %s", epoch, action, controller=epoch)
-            try:
-                if isinstance(action, AssignReplicas):
-                    replicas = list(action.replicas)
-                    await self._call(AlterPartition(epoch, action.topic_id, action.index, replicas))
-                else:
-                    await self._call(RemoveBroker(epoch, action.broker_id))
-            except StaleController:
+        for first in range(0, len(commands), _COMMANDS_AT_ONCE):
+            some = commands[first : first + _COMMANDS_AT_ONCE]
+            errors = await asyncio.gather(*(self._order(action, epoch) for action in some))
+            if any(isinstance(error, StaleController) for error in errors):
                 self._yield_control()
                 return
-            except RaftlogError as error:
-                # The metadata have changed, or an answer was lost: the next observation shows what remains to
-                # be done.
-                logger.info("controller %d: %s: %s", epoch, action, error)
-                if error.retriable:
-                    return
+            if any(error is not None and error.retriable for error in errors):
+                return
+
+    async def _order(self, action: AssignReplicas | RemoveLostBroker, epoch: int) -> RaftlogError | None:
+        event = "partition_assigned" if isinstance(action, AssignReplicas) else "broker_removed"
+        log_event(logger, logging.INFO, event, "controller %d: %s", epoch, action, controller=epoch)
+        try:
+            if isinstance(action, AssignReplicas):
+                await self._call(AlterPartition(epoch, action.topic_id, action.index, list(action.replicas)))
+            else:
+                await self._call(RemoveBroker(epoch, action.broker_id))
+        except RaftlogError as error:
+            # The metadata have changed, or an answer was lost: the next observation shows what remains to be
+            # done.
+            logger.info("controller %d: %s: %s", epoch, action, error)
+            return error
+        return None
 
     async def _call(self, command: Command) -> Any:
         """Send a command to the leader of the metadata group, and return its result.

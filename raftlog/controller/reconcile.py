@@ -4,15 +4,15 @@
 
     observation                          action
     a broker's process does not run      start it on a node that has its data
-    a node has too few brokers           let a new broker join there; it gets its share of replicas
+    there are too few brokers            let new ones join (``sizing.py``); they get their share of replicas
     a node is about to leave             drain its brokers: first leaders move away, then replicas
     a broker stays away                  replace its replicas after a while, or at once if it was draining
     a lost broker has no replicas        remove it from the metadata
-    replicas are missing or unbalanced   move them, a few at a time
+    replicas are missing or unbalanced   move them, a few to and from each broker at a time
 
-The only state between two decisions is since when each broker is away, so another controller can continue in
-the middle of a move. A move is in progress as long as the configuration of the partition's group is not the
-one that the metadata want, or old replicas have not left.
+Between two decisions nothing has to be remembered but since when each broker is away, so another controller
+can continue in the middle of a move. A move is in progress as long as the configuration of the partition's
+group is not the one that the metadata want, or old replicas have not left.
 
 A partition without a leader keeps its replicas, wherever they are and whatever state they are in. Nobody
 could give their records to new ones, and they may be the only copies.
@@ -23,15 +23,24 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from itertools import islice
+from typing import Final, NamedTuple, TypeAlias
 
 from raftlog.controller.balance import BrokerState, BrokerSummary, Move, PartitionAssignment, Reason, plan
+from raftlog.controller.sizing import Load, choose_nodes, needed_brokers, usual_brokers
 from raftlog.net.rpc_cluster import LedRow
 from raftlog.state.image import REPLICATION_AUTO, Partition, internal_replication
 from raftlog.state.metadata import MetadataState
 
 _ALIVE_MIN: Final = 3
 """With fewer live brokers, a broker that is away stays a member of the metadata group."""
+_JOINS_AT_ONCE: Final = 10
+_URGENT: Final = frozenset({Reason.LOST, Reason.LEADER_LEAVES, Reason.DRAIN})
+_URGENT_FACTOR: Final = 8
+"""So many times more replicas are copied at once if they are lost, or about to be. Then ``bytes_max`` is what
+limits large ones, and small ones do not wait for a look each."""
+_ASSIGNMENTS_MAX: Final = 500
+"""In one decision."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +49,12 @@ class Policy:
 
     Args:
         replace_after_ms: how long a broker may be away before its replicas are replaced on other brokers.
-        moves_max: most partitions whose replicas are copied at the same time.
-        bytes_max: most bytes that are copied at the same time. A single partition may be larger.
-        leaders_max: most partitions whose leaders are changed at the same time for balance.
+        moves_max: most replicas that one broker sends or gets at the same time.
+        bytes_max: most bytes that these have. A single partition may be larger.
+        leaders_max: most partitions whose leaders are changed at the same time for balance, for every ten
+            brokers.
         brokers_per_node: number of brokers on each node.
-        brokers: total number of brokers; None for ``brokers_per_node`` on every node.
+        brokers: total number of brokers; None: as many as nodes, data and load ask for.
     """
 
     replace_after_ms: int = 30_000
@@ -64,6 +74,8 @@ class Node:
     draining: bool = False
     disks: frozenset[int] = frozenset()
     """Ids of the brokers whose data are on this node."""
+    is_transient: bool = False
+    """It may be taken away at any time, as spot instances are."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +97,19 @@ class ObservedCluster:
     """A new broker is joining: the metadata may have it, although no node has its data yet."""
     voters: frozenset[int] = frozenset()
     """Brokers that vote on the metadata."""
+    loads: Mapping[int, Load] = field(default_factory=dict)
+    """By broker id."""
+
+
+class Work(NamedTuple):
+    """What a decision needs to know of the partitions."""
+
+    moves: Sequence[Move]
+    """That the cluster needs and that can be carried out, the most urgent first."""
+    unsettled: Sequence[Partition]
+    """Partitions that lack their wanted replicas or their preferred leader."""
+    held: Mapping[int, int]
+    """Broker id -> number of its replicas, if it has any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +161,11 @@ Action: TypeAlias = JoinBroker | DrainBroker | AssignReplicas | RemoveLostBroker
 
 
 def decide(
-    image: MetadataState, observed: ObservedCluster, now_ms: int, policy: Policy | None = None
+    image: MetadataState,
+    observed: ObservedCluster,
+    now_ms: int,
+    policy: Policy | None = None,
+    work: Work | None = None,
 ) -> list[Action]:
     """Decide what to do now, besides :func:`brokers_to_start`.
 
@@ -145,18 +174,35 @@ def decide(
         observed: the observed cluster.
         now_ms: by the same clock as ``observed.away_since_ms``.
         policy: limits and timings.
+        work: as an :class:`~raftlog.controller.agenda.Agenda` knows it; None: look at all partitions.
 
     Returns:
         Actions that may be carried out in any order, only in part, or twice.
     """
     policy = policy or Policy()
     states = broker_states(image, observed, now_ms, policy)
+    work = work or find_work(image, observed, states)
     return [
-        *_brokers_to_join(image, observed, policy, states),
+        *_brokers_to_join(image, observed, policy, states, work),
         *_brokers_to_drain(image, observed),
-        *_assignments(image, observed, policy, states),
-        *_brokers_to_remove(image, observed, now_ms, policy, states),
+        *islice(_assignments(image, observed, policy, states, work), _ASSIGNMENTS_MAX),
+        *_brokers_to_remove(image, observed, now_ms, policy, states, work),
     ]
+
+
+def find_work(image: MetadataState, observed: ObservedCluster, states: Mapping[int, BrokerState]) -> Work:
+    """Look at all partitions."""
+    partitions = [partition for topic in image.topics.values() for partition in topic.partitions]
+    return Work(
+        [
+            move
+            for move in plan_moves(image, observed, states)
+            if leader_row(image.partition(move.current.topic_id, move.current.index), observed.led)
+            is not None
+        ],
+        [partition for partition in partitions if not is_in_place(partition, observed.led)],
+        Counter(broker_id for partition in partitions for _, broker_id in partition.members),
+    )
 
 
 def brokers_to_start(
@@ -217,10 +263,10 @@ def _is_data_lost(broker_id: int, node_id: str, observed: ObservedCluster) -> bo
     if broker_id in observed.gone:
         return True
     nodes = observed.nodes
-    disks = {node.disks for node in nodes.values()}
-    if len(disks) != 1 or observed.is_joining or (len(nodes) == 1 and node_id not in nodes):
+    if not nodes or observed.is_joining or (len(nodes) == 1 and node_id not in nodes):
         return False
-    return broker_id not in next(iter(disks))
+    disks = next(iter(nodes.values())).disks
+    return broker_id not in disks and all(node.disks == disks for node in nodes.values())
 
 
 def _is_away_too_long(broker_id: int, observed: ObservedCluster, now_ms: int, policy: Policy) -> bool:
@@ -235,8 +281,9 @@ def _brokers_to_join(
     observed: ObservedCluster,
     policy: Policy,
     states: Mapping[int, BrokerState],
+    work: Work,
 ) -> Iterator[JoinBroker]:
-    """At most one new broker, on the node that needs it most."""
+    """New brokers, at most one on each node."""
     leaving = {broker.node_id for broker in image.brokers.values() if broker.draining}
     nodes = [node for node in observed.nodes.values() if not node.draining and node.id not in leaving]
     usable = _distinct_machines(nodes, policy.brokers_per_node)
@@ -253,7 +300,14 @@ def _brokers_to_join(
     ]
     wanted = policy.brokers
     if wanted is None:
-        wanted = policy.brokers_per_node * len(usable)
+        wanted = usual_brokers(usable, policy.brokers_per_node)
+        # To copy replicas is load too, which asks for no further brokers.
+        is_copying = any(unfinished_move(each, observed.led) for each in work.unsettled) or work.moves
+        loads = [
+            Load(each.held_bytes, each.free_bytes) if is_copying else each for each in observed.loads.values()
+        ]
+        needed = needed_brokers(loads, sum(work.held.values()))
+        wanted = max(wanted, min(needed, policy.brokers_per_node * len(usable)))
         if len({node.disks for node in usable}) == 1:
             # If nodes see the same directories, their number does not determine the number of brokers: keep
             # as many as there are.
@@ -264,9 +318,11 @@ def _brokers_to_join(
         each.broker_id: each.node_id for each in brokers_to_start(image, observed.nodes, observed.processes)
     }
     here = Counter(place.get(each, image.brokers[each].node_id) for each in staying)
-    node = min(usable, key=lambda node: (here[node.id], node.id))
-    if here[node.id] < max(policy.brokers_per_node, -(-wanted // len(usable))):
-        yield JoinBroker(node.id)
+    room = max(policy.brokers_per_node, -(-wanted // len(usable)))
+    count = min(wanted - len(staying), _JOINS_AT_ONCE)
+    for node_id in dict.fromkeys(islice(choose_nodes(usable, here, policy.brokers_per_node), count)):
+        if here[node_id] < room:
+            yield JoinBroker(node_id)
 
 
 def _distinct_machines(nodes: Sequence[Node], brokers_per_node: int) -> Sequence[Node]:
@@ -296,16 +352,11 @@ def _brokers_to_remove(
     now_ms: int,
     policy: Policy,
     states: Mapping[int, BrokerState],
+    work: Work,
 ) -> Iterator[RemoveLostBroker]:
     alive = sum(state is BrokerState.ALIVE for state in states.values())
-    holders = {
-        broker_id
-        for topic in image.topics.values()
-        for partition in topic.partitions
-        for _, broker_id in partition.members
-    }
     for broker_id, state in states.items():
-        if state is not BrokerState.LOST or broker_id in holders or not alive:
+        if state is not BrokerState.LOST or broker_id in work.held or not alive:
             continue
         is_gone = _is_data_lost(broker_id, image.brokers[broker_id].node_id, observed)
         if not is_gone and not _is_away_too_long(broker_id, observed, now_ms, policy):
@@ -321,7 +372,8 @@ def _brokers_to_remove(
 def current_assignments(
     image: MetadataState, observed: ObservedCluster, states: Mapping[int, BrokerState]
 ) -> list[PartitionAssignment]:
-    """The current assignment of every partition, for the plan."""
+    """The current assignments, for the plan. It does not count on moving partitions that have lost a
+    replica and have no leader: they may stay as they are for long."""
     found = []
     of_internal = internal_replication(image.topics.values())
     alive = sum(state is BrokerState.ALIVE for state in states.values())
@@ -334,7 +386,9 @@ def current_assignments(
             factor = topic.replication or max(len(brokers), min(wanted, alive))
             if topic.internal and leaving.intersection(brokers):
                 factor = min(factor, max(staying, 1))
-            row = _leader_row(partition, observed)
+            row = leader_row(partition, observed.led)
+            if row is None and any(states.get(each) is BrokerState.LOST for each in brokers):
+                continue
             found.append(
                 PartitionAssignment(topic.topic_id, index, brokers, factor, 0 if row is None else row.bytes)
             )
@@ -353,76 +407,103 @@ def _followed_brokers(image: MetadataState) -> set[int]:
 def plan_moves(
     image: MetadataState, observed: ObservedCluster, states: Mapping[int, BrokerState]
 ) -> list[Move]:
-    """All moves that the cluster needs now and that can be carried out, without the policy's limits."""
+    """All moves that the cluster needs now, without the policy's limits, and also of partitions that are
+    electing a leader."""
     sites = [
         BrokerSummary(broker.broker_id, broker.node_id, broker.zone, states[broker.broker_id])
         for broker in image.brokers.values()
     ]
     # While a broker may be back at any moment, do not move replicas for balance.
     balance = BrokerState.AWAY not in states.values()
-    return [
-        move
-        for move in plan(current_assignments(image, observed, states), sites, balance=balance)
-        if _leader_row(image.partition(move.current.topic_id, move.current.index), observed) is not None
-    ]
+    return plan(current_assignments(image, observed, states), sites, balance=balance)
 
 
-def _leader_row(partition: Partition, observed: ObservedCluster) -> LedRow | None:
-    rows = (observed.led.get(replica_id) for replica_id, _ in partition.members)
-    return next((row for row in rows if row is not None), None)
+def leader_row(partition: Partition, led: Mapping[int, LedRow]) -> LedRow | None:
+    """The leader's report about a partition, if there is one."""
+    for replica_id, _ in partition.members:
+        if replica_id in led:
+            return led[replica_id]
+    return None
 
 
-def unfinished_move(partition: Partition, observed: ObservedCluster) -> LedRow | None:
+def unfinished_move(partition: Partition, led: Mapping[int, LedRow]) -> LedRow | None:
     """The leader's report about a partition whose group does not have the wanted configuration yet; None if
     it does, or if no leader has reported."""
-    row = _leader_row(partition, observed)
+    row = leader_row(partition, led)
     if row is None:
         return None
     is_there = not partition.leaving and not row.changes and set(row.voters) == set(partition.wanted)
     return None if is_there else row
 
 
-def is_settled(image: MetadataState, observed: ObservedCluster) -> bool:
-    """Whether every partition has its wanted replicas and its preferred leader."""
-    return all(
-        partition.wanted[0] in observed.led and unfinished_move(partition, observed) is None
-        for topic in image.topics.values()
-        for partition in topic.partitions
-    )
+def is_in_place(partition: Partition, led: Mapping[int, LedRow]) -> bool:
+    """Whether a partition has its wanted replicas and its preferred leader."""
+    return partition.replicas[0][0] in led and unfinished_move(partition, led) is None
+
+
+class _Copies:
+    """The replicas that are being copied, by the brokers that send and get them."""
+
+    def __init__(self, policy: Policy) -> None:
+        self._policy = policy
+        self._count: Counter[int] = Counter()
+        self._bytes: Counter[int] = Counter()
+
+    def add(self, source: int, targets: Collection[int], size: int) -> None:
+        """Count a move."""
+        self._count.update((source, *targets))
+        self._bytes.update(self._sizes(source, targets, size))
+
+    def has_room(self, source: int, targets: Collection[int], size: int, *, is_urgent: bool) -> bool:
+        """Whether this move may begin now."""
+        most, bytes_max = (
+            self._policy.moves_max * (_URGENT_FACTOR if is_urgent else 1),
+            self._policy.bytes_max,
+        )
+        return all(
+            self._count[each] < most and (not self._count[each] or self._bytes[each] + more <= bytes_max)
+            for each, more in self._sizes(source, targets, size).items()
+        )
+
+    @staticmethod
+    def _sizes(source: int, targets: Collection[int], size: int) -> dict[int, int]:
+        return dict.fromkeys(targets, size) | {source: size * len(targets)}
 
 
 def _assignments(
-    image: MetadataState, observed: ObservedCluster, policy: Policy, states: Mapping[int, BrokerState]
+    image: MetadataState,
+    observed: ObservedCluster,
+    policy: Policy,
+    states: Mapping[int, BrokerState],
+    work: Work,
 ) -> Iterator[AssignReplicas]:
     """The most urgent moves within the policy's limits."""
-    in_flight, leaders, bytes_now = 0, 0, 0
-    for topic in image.topics.values():
-        for partition in topic.partitions:
-            row = unfinished_move(partition, observed)
-            if row is not None:
-                in_flight += 1
-                bytes_now += row.bytes * len(set(partition.wanted).difference(row.voters))
-            elif partition.wanted[0] not in observed.led:
-                leaders += 1
-    moves = plan_moves(image, observed, states)
-    leaders_first = any(_moves_leader_first(move, states) for move in moves)
-    for move in moves:
+    copies, leaders = _Copies(policy), policy.leaders_max * max(1, len(states) // 10)
+    for partition in work.unsettled:
+        if (row := unfinished_move(partition, observed.led)) is not None:
+            new = [broker_id for replica_id, broker_id in partition.replicas if replica_id not in row.voters]
+            copies.add(partition.hosts[row.replica_id], new, row.bytes)
+        elif leader_row(partition, observed.led) is not None:
+            leaders -= 1
+    leaders_first = any(_moves_leader_first(move, states) for move in work.moves)
+    for move in work.moves:
         partition = image.partition(move.current.topic_id, move.current.index)
         if _moves_leader_first(move, states):
             yield _assign(image, move, _with_staying_leader(move, states))
         elif set(move.brokers) == set(move.current.brokers):
-            if leaders < policy.leaders_max:
-                leaders += 1
+            if leaders > 0:
+                leaders -= 1
                 yield _assign(image, move, move.brokers)
-        elif unfinished_move(partition, observed) is not None:
+        elif unfinished_move(partition, observed.led) is not None:
             if move.reason is Reason.LOST:  # the move in progress waits for a lost broker
                 yield _assign(image, move, move.brokers)
-        elif leaders_first and move.reason is not Reason.LOST:
-            continue
-        elif in_flight < policy.moves_max and (not in_flight or bytes_now + move.bytes <= policy.bytes_max):
-            in_flight += 1
-            bytes_now += move.bytes
-            yield _assign(image, move, move.brokers)
+        elif (row := leader_row(partition, observed.led)) and (
+            move.reason is Reason.LOST or not leaders_first
+        ):
+            copy = partition.hosts[row.replica_id], move.added, move.current.size
+            if copies.has_room(*copy, is_urgent=move.reason in _URGENT):
+                copies.add(*copy)
+                yield _assign(image, move, move.brokers)
 
 
 def _moves_leader_first(move: Move, states: Mapping[int, BrokerState]) -> bool:

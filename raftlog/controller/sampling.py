@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -26,15 +26,13 @@ class ClusterView:
         image: the metadata.
         observed: nodes, brokers and leaders.
         at: time of the observation, by the loop's clock.
+        replicas: broker id -> number of its replicas, wanted and leaving ones.
     """
 
     image: MetadataState
     observed: ObservedCluster
     at: float
-
-    def equals(self, other: ClusterView | None) -> bool:
-        """Whether nothing has changed between two observations."""
-        return other is not None and self.image is other.image and self.observed == other.observed
+    replicas: Mapping[int, int]
 
     def broker_state(self, broker_id: int) -> BrokerState:
         """The broker's state, one of ``_STATES``."""
@@ -42,17 +40,11 @@ class ClusterView:
             return BrokerState.LOST
         return BrokerState.DRAINING if self.image.brokers[broker_id].draining else BrokerState.ALIVE
 
-    def held(self) -> dict[int, int]:
-        """Broker id -> number of its replicas, wanted and leaving ones. The vote of a draining broker on the
-        metadata counts as one, because its node may be stopped when it holds none."""
-        found = dict.fromkeys(self.image.brokers, 0)
-        for topic in self.image.topics.values():
-            for partition in topic.partitions:
-                for _, broker_id in partition.members:
-                    found[broker_id] = found.get(broker_id, 0) + 1
-        for broker_id, broker in self.image.brokers.items():
-            found[broker_id] += broker.draining and broker_id in self.observed.voters
-        return found
+    def held(self, broker_id: int) -> int:
+        """Number of a broker's replicas. The vote of a draining broker on the metadata counts as one, because
+        its node may be stopped when it holds none."""
+        votes = self.image.brokers[broker_id].draining and broker_id in self.observed.voters
+        return self.replicas.get(broker_id, 0) + votes
 
 
 def cluster_samples(view: ClusterView | None, now: float) -> Iterator[Sample]:
@@ -70,7 +62,7 @@ def cluster_samples(view: ClusterView | None, now: float) -> Iterator[Sample]:
     offline = sum(all(each not in led for each, _ in partition.members) for partition in partitions)
     yield Sample(c.OFFLINE, (offline,))
     yield Sample(c.PARTITIONS, (len(partitions),))
-    yield Sample(c.MOVES, (sum(bool(unfinished_move(each, view.observed)) for each in partitions),))
+    yield Sample(c.MOVES, (sum(bool(unfinished_move(each, led)) for each in partitions),))
     yield Sample(c.OBSERVATION_AGE, (now - view.at,))
     for state in _STATES:
         yield Sample(c.BROKERS, (states.count(state),), (state.value,))
@@ -104,6 +96,6 @@ def _broker_event(before: ClusterView, now: ClusterView, broker_id: int) -> str 
     drained = now.image.brokers[broker_id].draining
     if drained is not before.image.brokers[broker_id].draining:
         return "broker_drain_begun" if drained else "broker_drain_undone"
-    if drained and before.held()[broker_id] and not now.held()[broker_id]:
+    if drained and before.held(broker_id) and not now.held(broker_id):
         return "broker_drain_done"
     return None

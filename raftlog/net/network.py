@@ -102,6 +102,8 @@ class Runtime:
     while the loop's own time does not."""
     compute: Callable[[Callable[[], Any]], Awaitable[Any]] = compute_here
     """Does work that would hold up the event loop: in production, in a thread."""
+    processor_s: Callable[[], float] = float
+    """Processor time that the process has used, in seconds. Simulated ones use none."""
 
 
 class RealListener:
@@ -173,6 +175,7 @@ def real_runtime(seed: int | None = None) -> Runtime:
         lambda: time.time_ns() // 1_000_000,
         time.perf_counter,
         asyncio.to_thread,
+        time.process_time,
     )
 
 

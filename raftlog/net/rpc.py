@@ -278,6 +278,8 @@ class MetadataRequest(Request[MetadataResponse], frozen=True):
     seen: int = 0
     """The ``state`` of an earlier answer to this request on this connection. If it is still the same, the
     answer has no topics: nothing has changed."""
+    without_brokers: bool = False
+    """The answer need not list them, because another broker is asked for that."""
 
     api = 13
     response = MetadataResponse
@@ -678,6 +680,16 @@ class OneWay(Protocol):
 # -- between brokers -----------------------------------------------------------------------------------------
 
 
+class Leads(Struct, frozen=True):
+    """What a broker has said of itself, as another one passes it on."""
+
+    incarnation: int
+    kafka: tuple[str, int]
+    """(host, port) at which Kafka clients reach this incarnation."""
+    leads: dict[bytes, dict[int, int]]
+    """Topic id -> partition -> term."""
+
+
 class Addresses(Struct, frozen=True):
     """One-way: the addresses of brokers, broker id -> (incarnation, host, port). The highest incarnation
     counts."""
@@ -691,6 +703,8 @@ class Addresses(Struct, frozen=True):
     kafka_others: dict[int, tuple[str, int]] = {}
     """Where Kafka clients reach the others that the sender knows, in the first message of a connection. Some
     of them may be down, and a new broker has never heard them."""
+    relayed: dict[int, Leads] = {}
+    """From a voter of the metadata: by broker id, for those that have no connection to that broker."""
 
     api: ClassVar[int] = 30
 
@@ -706,9 +720,16 @@ class RaftMessages(Struct, frozen=True):
     api: ClassVar[int] = 31
 
 
+OFTEN: Final = 0
+CALMLY: Final = 1
+RARELY: Final = 2
+NEVER: Final = 3
+"""Paces of heartbeats: one in each heartbeat interval, two or one in each election timeout, and none."""
+
+
 class BrokerHeartbeat(Struct, frozen=True):
-    """One-way, every heartbeat interval: this broker is alive, and so are its replicas except those named
-    (replica ids). Quiet groups rely on it."""
+    """One-way, at a steady pace: this broker is alive, and so are its replicas except those named (replica
+    ids). Quiet groups rely on it."""
 
     retired: list[int] = []
     full: bool = False
@@ -718,5 +739,13 @@ class BrokerHeartbeat(Struct, frozen=True):
     answered_ms: int = 0
     """The newest ``sent_ms`` of the receiver such that all that came before it is answered, or never will
     be."""
+    wanted: int = OFTEN
+    """At which pace the sender needs the receiver's heartbeats."""
+    pause_ms: int = 0
+    """The next one may come so much later than after a heartbeat interval."""
+    is_transient: bool = False
+    """Its node may be taken away at any time."""
+    away: list[int] | None = None
+    """From a voter of the metadata: the brokers that it cannot reach."""
 
     api: ClassVar[int] = 32

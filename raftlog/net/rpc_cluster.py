@@ -11,14 +11,17 @@ from raftlog.net.rpc import BrokerRow, Request, Struct
 
 
 class ImageResponse(Struct, frozen=True):
-    """Payload: a snapshot of the metadata; empty if the sender already has the newest."""
+    """Payload: a snapshot of the metadata, or the entries that the sender lacks; empty if it lacks none."""
 
     version: int
     """Applied index of the metadata group at its leader."""
     heard: list[int]
-    """Brokers whose heartbeats it receives, including itself."""
+    """Brokers that it reaches and hears, including itself."""
     voters: tuple[int, ...] = ()
     """Brokers that vote in the metadata group."""
+    term: int = 0
+    are_entries: bool = False
+    """The payload has frames of the metadata's log."""
 
 
 class ImageRequest(Request[ImageResponse], frozen=True):
@@ -26,6 +29,8 @@ class ImageRequest(Request[ImageResponse], frozen=True):
     ``known``."""
 
     known: int
+    term: int = 0
+    """Of the leader that has sent these. Only that one answers with entries."""
 
     api = 21
     response = ImageResponse
@@ -126,10 +131,20 @@ class LedRow(Struct, frozen=True):
 class ReportResponse(Struct, frozen=True):
     broker: BrokerRow
     leads: list[LedRow]
+    """Empty if ``digest`` is the known one."""
+    digest: bytes = b""
+    """Of what the broker leads, with rough sizes."""
+    held_bytes: int = 0
+    free_bytes: int | None = None
+    processor_ms: int = 0
+    """Processor time of its process so far."""
 
 
 class ReportRequest(Request[ReportResponse], frozen=True):
     """From a controller to each broker: which partitions do you lead?"""
+
+    known: bytes = b""
+    """The digest of its last answer."""
 
     api = 24
     response = ReportResponse

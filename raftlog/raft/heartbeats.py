@@ -4,7 +4,7 @@ A leader may answer a read without a log entry if a quorum confirms, after the r
 leads. The read must wait until the commit index at its arrival is applied. That covers everything that was
 ever acknowledged, once an entry of this term is committed.
 
-Reads that arrive between two Readys share one *round*: a heartbeat to all followers with the number of the
+Reads that arrive between two Readys share one *round*: a heartbeat to all voters with the number of the
 round, which their answers repeat. An answer to round n confirms all rounds up to n, so rounds are confirmed
 like log indexes, by a quorum.
 """
@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from raftlog.raft.node import Node
 from raftlog.raft.progress import REPLICATE, Progress
-from raftlog.raft.quorum import VoteResult, quorum_index, vote_result
+from raftlog.raft.quorum import VoteResult, quorum_index, vote_result, voter_ids
 from raftlog.raft.types import Heartbeat, ReadIndexRequest, ReadIndexResponse
 
 
@@ -27,10 +27,9 @@ def has_quorum(node: Node) -> bool:
     return vote_result(node.confs.current, active) is VoteResult.WON
 
 
-def broadcast(node: Node) -> None:
-    """Send a heartbeat to every follower."""
-    for progress in node.progress.values():
-        _send(node, progress)
+def _other_voters(node: Node) -> list[Progress]:
+    """There may be hundreds of learners, which confirm nothing."""
+    return [node.progress[voter] for voter in voter_ids(node.confs.current) if voter != node.id]
 
 
 def send_due(node: Node, heard_ms: Callable[[int], int], answered_ms: Callable[[int], int]) -> int:
@@ -86,7 +85,8 @@ def start_round(node: Node) -> None:
     for replica, context in reads.arrived:
         reads.waiting.append((reads.round, node.log.commit, replica, context))
     reads.arrived.clear()
-    broadcast(node)
+    for progress in _other_voters(node):
+        _send(node, progress)
     _confirm(node)
 
 
@@ -100,7 +100,7 @@ def on_response(node: Node, progress: Progress, context: int) -> None:
 
 def _confirm(node: Node) -> None:
     reads = node.reads
-    rounds = {replica: progress.read_round for replica, progress in node.progress.items()}
+    rounds = {progress.id: progress.read_round for progress in _other_voters(node)}
     rounds[node.id] = reads.round
     reads.confirmed = quorum_index(node.confs.current, rounds)
     while reads.waiting and reads.waiting[0][0] <= reads.confirmed:

@@ -17,6 +17,7 @@ from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.broker.bootstrap import joining
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.broker.bootstrap.joining import JoiningPlan
+from raftlog.errors import DataDirLocked
 from raftlog.net.rpc import JoinRequest, JoinResponse
 from raftlog.storage.real_disk import RealDisk
 from simulator.loop import SimLoop
@@ -50,10 +51,10 @@ def test_a_damaged_identity_hides_no_other(folders: Path) -> None:
     assert (identities.keys(), damaged) == ({0}, (str(folders / "broker-1"),))
 
 
-def test_a_broker_that_was_made_too_late_is_in_nobodys_way(
+def test_brokers_join_in_one_directory_one_after_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its task was given up and goes on, while the next one does all of its work."""
+    """Two nodes may see the same one, and a task that was given up may go on."""
     plan = JoiningPlan("id", "c", b"s" * 32, ())
     ids: dict[bytes, int] = {}
     join: Any = broker.join_cluster
@@ -63,7 +64,8 @@ def test_a_broker_that_was_made_too_late_is_in_nobodys_way(
         broker_id = ids.setdefault(request.disk_id, 5 + len(ids))
         if waits:
             waits.pop()
-            await asyncio.to_thread(join._function, str(tmp_path), plan, "")
+            with pytest.raises(DataDirLocked):
+                await asyncio.to_thread(join._function, str(tmp_path), plan, "")
         return JoinResponse(broker_id, 9, [(0, 1)], {})
 
     monkeypatch.setattr(joining, "_ask_brokers", ask)

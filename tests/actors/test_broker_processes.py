@@ -10,13 +10,15 @@ from typing import Any
 
 import pytest
 import ray
-from ray.exceptions import RayTaskError
+from ray.exceptions import RayError, RayTaskError
 
-from raftlog.actors import broker, broker_processes
+from raftlog.actors import broker, broker_processes, metadata_host
 from raftlog.actors.broker import NodeProbe
 from raftlog.actors.broker_processes import CALL_TIMEOUT_S, ClusterSpec, RayBrokerProcesses, RayNode
+from raftlog.controller.controller import Controller
 from raftlog.controller.reconcile import StartBroker
 from raftlog.errors import RaftlogError, RequestTimeout, StorageFailed
+from raftlog.version import software_version
 from simulator.loop import SimLoop
 
 NODE = RayNode("node", "192.0.2.1", "")
@@ -213,6 +215,53 @@ def test_a_node_whose_data_cannot_be_read_says_why(
     (tmp_path / "broker-0" / "IDENTITY").mkdir(parents=True)
     with pytest.raises(StorageFailed, match="IDENTITY"):
         asyncio.run(processes.probe([NODE.node_id]))
+
+
+def test_a_start_on_a_thousand_nodes_chooses_thirty_although_one_goes_and_says_so(monkeypatch, tmp_path):
+    nodes = {
+        f"n{each:03}": RayNode(f"n{each:03}", "", "abc"[each % 3], each % 2 == 1) for each in range(1000)
+    }
+    told, placed = [], {}
+
+    def probe(label_selector, **_):
+        node_id = label_selector["ray.io/node-id"]
+
+        async def answer(*_):
+            if node_id == "n000":
+                del nodes[node_id]
+                raise RayError("the node has died")
+            return NodeProbe(node_id, software_version(), {})
+
+        return SimpleNamespace(remote=answer)
+
+    def create_actor(_, broker_id, node):
+        placed[broker_id] = node
+        actor = FakeBroker()
+        actor.start = Call(1.0, broker.BrokerInfo(broker_id, (1, "", 9000 + broker_id), node.node_id, 1))
+        actor.found, actor.ready, actor.watch = Call(0.1), Call(0.1), Call(1e6)
+        actor.learn = SimpleNamespace(remote=told.append)
+        return actor
+
+    for module in (broker_processes, metadata_host):
+        monkeypatch.setattr(module, "alive_nodes", lambda: dict(nodes))
+        monkeypatch.setattr(module, "running_brokers", lambda _: [])
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "head"))
+    monkeypatch.setattr(broker_processes, "probe_node", SimpleNamespace(options=probe))
+    monkeypatch.setattr(broker_processes, "find_broker", lambda *_: None)
+    monkeypatch.setattr(RayBrokerProcesses, "create_actor", create_actor)
+    monkeypatch.setattr(metadata_host, "log_to_file", lambda *_: None)
+    monkeypatch.setattr(Controller, "run", lambda _: asyncio.Event().wait())
+
+    async def start():
+        spec = ClusterSpec("c", None, str(tmp_path), config={"metrics_interval_ms": 0})
+        return await metadata_host.ClusterHost(spec).origin()
+
+    with closing(SimLoop(1)) as loop:
+        origin = loop.run_until_complete(start())
+    assert "brokers run on 30 of 1000 nodes, and more join" in str(origin)
+    assert len({node.node_id for node in placed.values()} & nodes.keys()) == 30
+    assert not any(node.is_transient for node in placed.values())
+    assert [len(addresses) for addresses in told] == list(range(1, 31)), "one call for each broker"
 
 
 def test_what_a_running_cluster_does_not_take_over_is_named() -> None:

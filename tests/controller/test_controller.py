@@ -101,14 +101,14 @@ def test_a_broker_that_joins_gets_its_share(governed: Callable[..., Governed]) -
     assert world.led[added] == 2
 
 
-def test_a_cluster_in_which_nothing_changes_needs_no_decision(
+def test_a_cluster_in_which_nothing_changes_needs_no_plan(
     governed: Callable[..., Governed], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = governed(3, 8)
     world.settle()
     world.cluster.loop.run_for(10.0)
     decided: list[object] = []
-    monkeypatch.setattr(controller, "decide", lambda *arguments: decided.append(arguments) or [])
+    monkeypatch.setattr(controller, "plan_moves", lambda *arguments: decided.append(arguments) or [])
     world.cluster.loop.run_for(30.0)
     assert decided == []
     monkeypatch.undo()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections import Counter
 from collections.abc import Collection
 
 from msgspec.structs import replace
@@ -21,7 +22,7 @@ from raftlog.controller.reconcile import (
     broker_states,
     brokers_to_start,
     decide,
-    is_settled,
+    find_work,
 )
 from raftlog.net.rpc_cluster import LedRow
 from raftlog.state.image import Broker, Partition, Topic
@@ -81,13 +82,17 @@ def brokers(action: Action) -> tuple[int, ...]:
     return tuple(broker_id for broker_id, _ in action.replicas)
 
 
+def unsettled(state, observed):
+    return find_work(state, observed, broker_states(state, observed, 0, POLICY)).unsettled
+
+
 BALANCED = ((0, 1, 2), (1, 2, 0), (2, 0, 1))
 
 
 def test_where_all_is_well_there_is_nothing_to_do() -> None:
     state = image(3, *BALANCED)
     assert decide(state, seen(state), 0, POLICY) == []
-    assert is_settled(state, seen(state))
+    assert not unsettled(state, seen(state))
 
 
 # -- processes -----------------------------------------------------------------------------------------------
@@ -276,6 +281,23 @@ def test_few_move_at_a_time() -> None:
     assert len(decide(state, seen(state), 0, Policy(moves_max=2, leaders_max=0))) == 1
 
 
+def test_lost_replicas_are_made_anew_on_all_brokers_at_once():
+    state = image(40, *((index % 10, 10 + index % 30, 10 + (index + 1) % 30) for index in range(300)))
+    alive = range(10, 40)
+    empty = decide(state, seen(state, alive, gone=range(10)), 0, POLICY)
+    assert len(empty) == 300
+    large = decide(state, seen(state, alive, gone=range(10), size=POLICY.bytes_max // 2), 0, POLICY)
+    targets = Counter(each for move in large for each, replica_id in move.replicas if not replica_id)
+    assert 20 <= len(large) <= 30, "each broker sends or gets two"
+    assert max(targets.values()) <= 2
+
+
+def test_a_new_broker_gets_its_share_beside_partitions_that_have_lost_their_majority():
+    state = image(6, *((0, 1, 2),) * 6, *((2, 3, 4),) * 6)
+    moves = decide(state, seen(state, range(2, 6), gone={0, 1}), 0, POLICY)
+    assert any(5 in brokers(move) for move in moves)
+
+
 def test_few_bytes_move_at_a_time() -> None:
     state = image(6, *((0, 1, 2) for _ in range(12)))
     policy = Policy(moves_max=9, leaders_max=0, bytes_max=250)
@@ -348,4 +370,4 @@ def test_a_partition_is_not_at_rest_before_its_leader_says_so() -> None:
         led = {**rows, said.replica_id: said}
         if said.replica_id:
             del led[0]
-        assert not is_settled(state, dataclasses.replace(observed, led=led))
+        assert unsettled(state, dataclasses.replace(observed, led=led))

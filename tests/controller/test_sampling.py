@@ -46,7 +46,9 @@ def view(
     rows = {
         each: LedRow(each, tuple(range(each - each % 10, each - each % 10 + 3)), 0, changes) for each in led
     }
-    return ClusterView(state, ObservedCluster({}, frozenset(), frozenset(running), led=rows), 100.0)
+    held = {each: len(list(state.replicas_on(each))) for each in state.brokers}
+    observed = ObservedCluster({}, frozenset(), frozenset(running), led=rows)
+    return ClusterView(state, observed, 100.0, held)
 
 
 def value(found: ClusterView, metric: Metric, *tags: str) -> float:

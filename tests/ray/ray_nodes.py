@@ -209,7 +209,7 @@ class RayNodes:
             self.kill()
             raise
 
-    def start(self, number: int) -> None:
+    def start(self, number: int, *options: str) -> None:
         """Start Ray on a node; node 0 is the head. Returns when its processes run: two that start at a time
         on one machine get in each other's way."""
         self._nodes[number], ports = start_node(
@@ -220,6 +220,7 @@ class RayNodes:
                 "--node-ip-address=127.0.0.1",
                 f"--num-cpus={self._cpus}",
                 "--include-log-monitor=false",
+                *options,
             ],
             self._disks / f"ray-start-{number}.txt",
             {

@@ -11,8 +11,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random, SystemRandom
 
-from raftlog.errors import ForeignDataDir
+from raftlog.errors import ConfigError, ForeignDataDir
 from raftlog.former_paths import add_first_path, keeps_path
+from raftlog.state.metadata import FIRST_REPLICA_ID
 from raftlog.storage.disk import Disk
 from raftlog.storage.identity import Identity, find_identity, store_identity
 
@@ -36,7 +37,16 @@ class FoundingPlan:
 
     @classmethod
     def new(cls, name: str, brokers: Sequence[int], random: Random | None = None) -> FoundingPlan:
-        """A plan with a new cluster id and secret (from the operating system unless ``random`` is given)."""
+        """A plan with a new cluster id and secret (from the operating system unless ``random`` is given).
+
+        Raises:
+            ConfigError: too many brokers.
+        """
+        if len(brokers) >= FIRST_REPLICA_ID:
+            raise ConfigError(
+                f"a cluster is founded with at most {FIRST_REPLICA_ID - 1} brokers, not {len(brokers)}",
+                hint="without brokers=, raftlog chooses some 30, which serve a Ray cluster of any size",
+            )
         source = _source(random)
         cluster_id = str(uuid.UUID(bytes=source.randbytes(16), version=4))
         return cls(cluster_id, name, source.randbytes(32), tuple(brokers))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftlog.broker.metadata.topic_changes import TopicChanges
 from raftlog.state.image import Topic
+from raftlog.state.topic_changes import TopicChanges
 
 
 class Assignments:
@@ -22,25 +22,32 @@ class Assignments:
         self.by_id: dict[int, tuple[Topic, int]] = {}
         self._broker_id = broker_id
         self._changes = TopicChanges()
+        self._by_topic: dict[bytes, dict[int, int]] = {}
+        """Topic id -> replica id -> partition: wanted replicas, and leaving ones until they have left their
+        group."""
 
     def update(self, topics: Iterable[Topic]) -> set[int]:
         """Take over the newest topics. Returns the ids of the replicas whose topics have changed."""
-        gone, new = self._changes.take(topics)
-        for topic in gone:
-            for replica_id in self._find(topic):
-                del self.by_id[replica_id]
-        changed: dict[int, tuple[Topic, int]] = {}
-        for topic in new:
-            changed |= {replica_id: (topic, index) for replica_id, index in self._find(topic).items()}
-        self.by_id |= changed
-        return set(changed)
+        changed: set[int] = set()
+        for change in self._changes.take(topics):
+            own = self._by_topic.pop(change.topic_id, {})
+            for index, before, after in change.partitions():
+                for replica_id, broker_id in () if before is None else before.members:
+                    if broker_id == self._broker_id:
+                        del own[replica_id], self.by_id[replica_id]
+                for replica_id, broker_id in () if after is None else after.members:
+                    if broker_id == self._broker_id:
+                        own[replica_id] = index
+            if own and change.after is not None:
+                self._by_topic[change.topic_id] = own
+                self.by_id |= {replica_id: (change.after, index) for replica_id, index in own.items()}
+                changed.update(own)
+        return changed
 
-    def _find(self, topic: Topic) -> dict[int, int]:
-        """Replica id -> partition of the topic's replicas on the broker: wanted ones, and leaving ones until
-        they have left their group."""
+    def partners(self) -> set[int]:
+        """The brokers that have replicas of the same partitions."""
         return {
-            replica_id: index
-            for index, partition in enumerate(topic.partitions)
-            for replica_id, broker_id in partition.members
-            if broker_id == self._broker_id
+            broker_id
+            for topic, index in self.by_id.values()
+            for _, broker_id in topic.partitions[index].members
         }

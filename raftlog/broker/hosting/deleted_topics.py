@@ -78,7 +78,7 @@ class DeletedTopics:
     Args:
         host: the broker.
         replicas: those that run here.
-        last_heard_ms: returns when another broker was last heard; 0: never.
+        last_heard_ms: returns when another broker was last heard, or this one began to listen.
     """
 
     def __init__(self, host: Host, replicas: Iterable[Endable], last_heard_ms: Callable[[int], int]) -> None:
@@ -86,7 +86,6 @@ class DeletedTopics:
         self._replicas = replicas
         self._last_heard_ms = last_heard_ms
         self._loop = asyncio.get_running_loop()
-        self._began_s = self._loop.time()
         self._current_until_s = 0.0
         self._seen = 0
         self._known: dict[int, int] = {}
@@ -166,14 +165,14 @@ class DeletedTopics:
         return broker_id == self._host.broker_id or self._known.get(broker_id, 0) >= index
 
     def _is_gone(self, broker_id: int) -> bool:
-        heard_s = self._last_heard_ms(broker_id) / 1000 or self._began_s
-        return self._loop.time() - heard_s >= _GONE_S
+        return self._loop.time() - self._last_heard_ms(broker_id) / 1000 >= _GONE_S
 
     async def _ask(self, broker_id: int) -> None:
         """Find out how new a broker's metadata are, or that it does not run."""
         index = self._host.image.applied_index
         try:
-            answer = await self._host.router.ask_broker(broker_id, MetadataRequest([]), timeout=_ASK_S)
+            request = MetadataRequest([], without_brokers=True)
+            answer = await self._host.router.ask_broker(broker_id, request, timeout=_ASK_S)
         except RaftlogError:
             if await self._is_refused(broker_id):
                 self._ended[broker_id] = index

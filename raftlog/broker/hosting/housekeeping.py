@@ -10,7 +10,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftlog.broker.hosting.replica_table import ReplicaTable
+from raftlog.broker.metadata.metadata_replica import MetadataReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.replication.liveness import BrokerLiveness
 from raftlog.broker.replication.replica import Replica
 from raftlog.errors import NotLeader, RaftlogError
 
@@ -45,6 +47,16 @@ async def run_housekeeping(broker_id: int, replicas: ReplicaTable) -> None:
                 logger.warning(
                     "broker %d: %s cannot drop a part of its log now: %s", broker_id, replica.name, error
                 )
+
+
+async def review_voters(metadata: MetadataReplica, liveness: BrokerLiveness) -> None:
+    """While this broker leads the metadata, look now and then whether other brokers should vote: nothing is
+    logged when a voter stays away."""
+    while True:
+        await asyncio.sleep(_INTERVAL_S)
+        if metadata.staged is not None and metadata.node.conf.learners:
+            metadata.reconfiguration.due = True
+            liveness.wake_if_busy(metadata)
 
 
 async def follow_volumes(replicas: ReplicaTable) -> None:

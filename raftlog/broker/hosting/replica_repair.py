@@ -172,6 +172,8 @@ class ReplicaRepair:
         loop = asyncio.get_running_loop()
         until = loop.time() + _BEFORE_START_S
         while replica_id in self._damage.needing_repair:
+            for broker_id in self._peers.addresses:  # it cannot know who its contacts are
+                self._peers.visit(broker_id)
             await self._try(replica_id)
             if replica_id not in self._damage.needing_repair:
                 return

@@ -194,7 +194,7 @@ class LeaderRouter:
         if broker_id == self._broker_id:
             answer, buffers = await self.ask_here(request, payload)
             return answer, b"".join(buffers)
-        connection = self._peers.connection(broker_id, bulk=bulk)
+        connection = await self._peers.connect(broker_id, timeout, bulk=bulk)
         return await connection.call(request, (payload,) if payload else (), timeout=timeout)
 
 

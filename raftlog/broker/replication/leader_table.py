@@ -5,9 +5,10 @@ whoever tells Kafka clients of leaders or sends requests to them (``leader_route
 
 A native client asks the brokers that host a partition. Kafka clients ask any broker for every leader, so the
 brokers of a cluster with Kafka listeners tell each other: everything when a connection comes up, and then
-only what is new, collected for a moment. The highest term counts, and a leader stays known until the next
-one is: after one answer without a leader, some Kafka clients never use the partition again
-(librdkafka#5430). Addresses stay known, too, also to a broker that has just started (librdkafka#5511).
+only what is new, collected for a moment. Those without a connection hear it by ``gossip.py``. The highest
+term counts, and a leader stays known until the next one is: after one answer without a leader, some Kafka
+clients never use the partition again (librdkafka#5430). Addresses stay known, too, also to a broker that has
+just started (librdkafka#5511).
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from raftlog.net.rpc import Addresses
+from raftlog.net.rpc import Addresses, Leads
 from raftlog.state.image import Topic
 
 _COLLECT_S: Final = 0.02
@@ -30,11 +31,12 @@ class LeaderTable:
 
     Args:
         broker_id: of the broker.
-        broadcast: sends a message to all others.
+        broadcast: sends a message to all that are connected.
         on_learned: called when ``kafka_addresses`` changed (to store them on disk).
 
     Attributes:
         kafka_addresses: broker id -> (host, port) at which Kafka clients reach it.
+        is_open: they reach this one.
         revision: grows with each change of a leader or an address, and of what the broker's replicas know.
     """
 
@@ -42,12 +44,15 @@ class LeaderTable:
         self, broker_id: int, broadcast: Callable[[Addresses], None], on_learned: Callable[[], None]
     ) -> None:
         self.kafka_addresses: dict[int, tuple[str, int]] = {}
+        self.is_open = False
         self.revision = 0
         self._broker_id = broker_id
         self._broadcast = broadcast
         self._on_learned = on_learned
         self._loop = asyncio.get_running_loop()
         self._leaders: dict[bytes, dict[int, tuple[int, int]]] = {}
+        self._said_by: dict[int, int] = {}
+        """Broker id -> the incarnation that has said where Kafka clients reach it."""
         self._detours: dict[bytes, dict[int, int]] = {}
         """Topic id -> partition -> the broker to ask while its last known leader is in doubt."""
         self._news: dict[bytes, dict[int, int]] = {}
@@ -99,7 +104,7 @@ class LeaderTable:
             return
         leaders[partition] = term, broker_id
         self.revision += 1
-        if broker_id == self._broker_id and broker_id in self.kafka_addresses:
+        if broker_id == self._broker_id and self.is_open:
             self._news.setdefault(topic_id, {})[partition] = term
             if self._timer is None:
                 self._timer = self._loop.call_later(_COLLECT_S, self._send_news)
@@ -131,6 +136,7 @@ class LeaderTable:
     def open(self, address: tuple[str, int], remembered: Mapping[int, tuple[str, int]]) -> None:
         """Kafka clients reach this broker at ``address`` from now on. The others were reached where its disk
         remembers it, unless they have said something else since."""
+        self.is_open = True
         self._learn_addresses({**remembered, **self.kafka_addresses, self._broker_id: address})
         self._broadcast(self.describe())
 
@@ -150,11 +156,34 @@ class LeaderTable:
         others = {**self.kafka_addresses}
         return Addresses({}, others.pop(self._broker_id), leads, others)
 
-    def heard(self, broker_id: int, message: Addresses) -> None:
+    def describe_others(self) -> dict[int, Leads]:
+        """All that other brokers have said of themselves."""
+        found = {broker_id: self.relay(broker_id, {}) for broker_id in self._said_by}
+        for topic_id, leaders in self._leaders.items() if found else ():
+            for index, (term, leader) in leaders.items():
+                if leader in found:
+                    found[leader].leads.setdefault(topic_id, {})[index] = term
+        return found
+
+    def relay(self, broker_id: int, leads: dict[bytes, dict[int, int]]) -> Leads:
+        """News that another broker has sent, for a third one."""
+        return Leads(self._said_by[broker_id], self.kafka_addresses[broker_id], leads)
+
+    def heard(self, broker_id: int, incarnation: int, message: Addresses) -> None:
         """Another broker describes itself, or sends news."""
         if message.kafka is not None:  # each broker itself knows best
-            self._learn_addresses({**message.kafka_others, **self.kafka_addresses, broker_id: message.kafka})
-        for topic_id, terms in message.leads.items():
+            others = message.kafka_others
+            self._learn_addresses({each: others[each] for each in others if each not in self.kafka_addresses})
+            self._take(broker_id, Leads(incarnation, message.kafka, message.leads))
+        for other, said in message.relayed.items():
+            if other != self._broker_id:
+                self._take(other, said)
+
+    def _take(self, broker_id: int, said: Leads) -> None:
+        if said.incarnation >= self._said_by.get(broker_id, 0):
+            self._said_by[broker_id] = said.incarnation
+            self._learn_addresses({broker_id: said.kafka})
+        for topic_id, terms in said.leads.items():
             for partition, term in terms.items():
                 self.learn(topic_id, partition, term, broker_id)
 

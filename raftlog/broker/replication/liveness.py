@@ -3,7 +3,8 @@
 A replica is ticked only while it is awake. A group with nothing to do becomes quiet (see
 ``raftlog.raft.quiescence``) and leaves the tick set. Its members then rely on one small message per pair of
 brokers, sent every ``heartbeat_ms`` over the control connection: *this broker is alive, and all its replicas
-except these are in service*. So a thousand idle groups cost as much as one.
+except these are in service*. So a thousand idle groups cost as much as one. ``contacts.py`` says which pairs
+these are, and which of them keep a slower pace: there a broker counts as heard until its next one is due.
 
 ======================================== =====================================================================
 what is noticed                          what it does to quiet replicas
@@ -31,9 +32,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 
 from raftlog.broker.replication.backlog import Backlog
+from raftlog.broker.replication.contacts import Contacts
 from raftlog.broker.replication.peers import Peers
 from raftlog.broker.replication.replica import Replica
 from raftlog.config import BrokerConfig
+from raftlog.net import rpc
 from raftlog.net.rpc import BrokerHeartbeat
 from raftlog.raft.node import NEVER
 from raftlog.raft.types import Role
@@ -41,6 +44,8 @@ from raftlog.storage.store import BrokerStore
 
 _TURN_S: Final = 0.01
 """Replicas are ticked for so long. Then the loop reads what has come, and the others have to wait."""
+_TOLD_AT_ONCE: Final = 100
+"""So many brokers get an early heartbeat in one round, because another broker has gone or come."""
 
 
 class _Heard:
@@ -53,7 +58,9 @@ class _Heard:
         "deaf_ms",
         "full",
         "incarnation",
+        "is_transient",
         "over_ms",
+        "pause_ms",
         "retired",
         "sent",
         "silent",
@@ -63,6 +70,8 @@ class _Heard:
     def __init__(self, incarnation: int, now_ms: int) -> None:
         self.incarnation = incarnation
         self.at_ms = now_ms
+        self.pause_ms = 0
+        self.is_transient = False
         self.silent = False
         """The broker was not heard for an election timeout, and replicas that rely on it were woken."""
         self.retired: frozenset[int] = frozenset()
@@ -79,6 +88,10 @@ class _Heard:
         """What it sent up to this time, by its own clock, is answered."""
         self.unanswered: tuple[int, int] | None = None
         """(when a heartbeat came, its ``sent_ms``): what came before is not all answered yet."""
+
+    def until_ms(self, now_ms: int) -> int:
+        """Until when it counts as heard."""
+        return min(now_ms, self.at_ms + self.pause_ms)
 
     def take(self, message: BrokerHeartbeat, step_ms: int) -> None:
         """Take in how far the other broker has come. Of the time since its last heartbeat, ``step_ms`` count
@@ -104,24 +117,31 @@ class BrokerLiveness:
     Args:
         config: the broker's.
         peers: its connections.
+        contacts: with whom it exchanges heartbeats.
         store: its storage.
         replicas: those that run, by replica id.
         retired: ids of those among them that are out of service.
         halted: ids of replicas that do not run because they need a newer release.
         clock_s: a clock that advances within a turn of the loop.
+        is_transient: the broker's node may be taken away at any time.
     """
 
     def __init__(
         self,
         config: BrokerConfig,
         peers: Peers,
+        contacts: Contacts,
         store: BrokerStore,
         replicas: Mapping[int, Replica[Any]],
         retired: Collection[int],
         halted: Collection[int],
         clock_s: Callable[[], float],
+        *,
+        is_transient: bool = False,
     ) -> None:
         self._peers = peers
+        self._contacts = contacts
+        self._is_transient: Final = is_transient
         self._store = store
         self._replicas = replicas
         self._retired = retired
@@ -140,7 +160,21 @@ class BrokerLiveness:
         self._due_ms = 0
         self._heartbeat_due_ms = 0
         self._closed = False
-        self._backlog: Backlog
+        self._backlog: Backlog | None = None
+        self._rounds: Final = self._silence_ms // self._heartbeat_ms
+        self._every: Final = {rpc.OFTEN: 1, rpc.CALMLY: -(-self._rounds // 2), rpc.RARELY: self._rounds}
+        """Pace -> a broker gets a heartbeat in one of so many rounds."""
+        self._round = 0
+        self._due: list[list[int]] = []
+        """For each round of an election timeout, who gets one."""
+        self._revision = -1
+        """Of the contacts, when that was made."""
+        self._since_ms: dict[int, int] = {}
+        """Broker id -> since when it is a contact."""
+        self._away: frozenset[int] | None = None
+        """What this broker says of others, as a hub."""
+        self._untold: list[int] = []
+        """Contacts that have not heard that yet."""
 
     @property
     def awake(self) -> int:
@@ -190,7 +224,11 @@ class BrokerLiveness:
                 del awake[replica]
                 continue
             replica.tick(now_ms)
-            self._tick_at(replica, replica.next_tick_ms(now_ms))
+            next_ms = replica.next_tick_ms(now_ms)
+            if next_ms >= NEVER and replica.node.quiet and not replica.is_marked:
+                del awake[replica]
+            else:
+                self._tick_at(replica, next_ms)
 
     def _tick_at(self, replica: Replica[Any], at_ms: int) -> None:
         self._awake[replica] = at_ms
@@ -266,29 +304,74 @@ class BrokerLiveness:
     # -- heartbeats ------------------------------------------------------------------------------------------
 
     def _send_heartbeat(self, now_ms: int) -> None:
-        store = self._store
         self._heartbeat_due_ms = max(self._heartbeat_due_ms + self._heartbeat_ms, now_ms + 1)
+        contacts = self._contacts
+        contacts.update(now_ms, self.is_heard, self._awake)
+        if contacts.revision != self._revision:
+            self._contacts_changed(now_ms)
+        away = contacts.away if contacts.is_hub else None
+        if away != self._away:
+            self._away, self._untold = away, [] if away is None else sorted(contacts.paces)
+        self._round = (self._round + 1) % self._rounds
+        due = self._due[self._round]
+        if self._untold:
+            due = list(dict.fromkeys(due + self._untold[:_TOLD_AT_ONCE]))
+            del self._untold[:_TOLD_AT_ONCE]
+        self._send_to(due, now_ms)
+        if not self._round:
+            self._peers.close_unused()
+        last_ms = now_ms - self._silence_ms
+        for broker_id, heard in self._heard.items():
+            if heard.at_ms + heard.pause_ms <= last_ms and not heard.silent:
+                heard.silent = True
+                contacts.asked_for(broker_id, rpc.NEVER)
+                self._wake_reliant(broker_id, now_ms)
+
+    def _contacts_changed(self, now_ms: int) -> None:
+        paces = self._contacts.paces
+        self._revision = self._contacts.revision
+        self._since_ms = {broker_id: self._since_ms.get(broker_id, now_ms) for broker_id in paces}
+        self._due = [[] for _ in range(self._rounds)]
+        for broker_id, pace in sorted(paces.items()):
+            every = self._every[pace]
+            for due in self._due[broker_id % every :: every]:
+                due.append(broker_id)
+
+    def greet(self, broker_id: int) -> None:
+        """A connection is up: if it leads to a contact, say at once what this broker needs of it."""
+        if broker_id in self._contacts.paces:
+            self._send_to((broker_id,), self._now_ms())
+
+    def _send_to(self, broker_ids: Iterable[int], now_ms: int) -> None:
+        if self._backlog is None:
+            return
+        store, contacts = self._store, self._contacts
         retired = [*self._retired, *store.out_of_service, *self._halted]
         over_ms = self._backlog.over_ms(now_ms)
-
-        def heartbeat_for(broker_id: int) -> BrokerHeartbeat:
+        away = None if self._away is None else sorted(self._away)
+        for broker_id in broker_ids:
             heard = self._heard.get(broker_id)
             answered_ms = 0
             if heard is not None:
                 answered_ms = heard.answered_until(over_ms)
                 heard.asked = heard.asked or over_ms
-            return BrokerHeartbeat(retired, store.fault is not None, over_ms, answered_ms)
-
-        self._peers.send_each(heartbeat_for)
-        for broker_id, heard in self._heard.items():
-            if not heard.silent and now_ms - heard.at_ms >= self._silence_ms:
-                heard.silent = True
-                self._wake_reliant(broker_id, now_ms)
+            heartbeat = BrokerHeartbeat(
+                retired,
+                store.fault is not None,
+                over_ms,
+                answered_ms,
+                contacts.need(broker_id),
+                (self._every[contacts.paces.get(broker_id, rpc.RARELY)] - 1) * self._heartbeat_ms,
+                self._is_transient,
+                away,
+            )
+            self._peers.tell(broker_id, heartbeat)
 
     def heartbeat_received(self, broker_id: int, incarnation: int, message: BrokerHeartbeat) -> None:
         """A heartbeat came from another broker."""
         now = self._now_ms()
         heard = self._heard.get(broker_id)
+        is_first = heard is None or heard.silent or incarnation > heard.incarnation
         if heard is None or incarnation > heard.incarnation:
             self._wake_reliant(broker_id, now)
             heard = self._heard[broker_id] = _Heard(incarnation, now)
@@ -297,12 +380,21 @@ class BrokerLiveness:
         heard.at_ms = now
         heard.silent = False
         heard.full = message.full
+        heard.is_transient = message.is_transient
         heard.take(message, 2 * self._heartbeat_ms)
         # A broker of an older release does not say how far it has come. A deaf one will never answer.
         may_answer = message.sent_ms and heard.deaf_ms < 2 * self._silence_ms
-        heard.answered_ms = message.answered_ms if may_answer else now - self._silence_ms
+        answered_ms = message.answered_ms if may_answer else now - self._silence_ms
+        if message.pause_ms:
+            # Before its connection was up, it could send no answer. At this pace it would say that late.
+            answered_ms = now if is_first else max(answered_ms, heard.answered_ms)
+        heard.answered_ms, heard.pause_ms = answered_ms, message.pause_ms
         if heard.unanswered is None:
             heard.unanswered = now, message.sent_ms
+        contacts = self._contacts
+        contacts.asked_for(broker_id, message.wanted if message.wanted in self._every else rpc.NEVER)
+        if message.away is not None and contacts.leader in (None, broker_id) and not contacts.is_hub:
+            contacts.away = frozenset(message.away)
         if message.retired or heard.retired:
             retired = frozenset(message.retired)
             before, heard.retired = heard.retired, retired
@@ -322,12 +414,19 @@ class BrokerLiveness:
         heard = self._heard.get(broker_id)
         if heard is None or heard.silent or replica_id in heard.retired or not self._peers.is_up(broker_id):
             return 0
-        return heard.at_ms
+        return heard.until_ms(self._now_ms()) if heard.pause_ms else heard.at_ms
 
     def last_heard_ms(self, broker_id: int) -> int:
-        """When another broker was last heard, however long ago; 0: never since this one was started."""
+        """When another broker was last heard, however long ago, but not before this one began to listen."""
         heard = self._heard.get(broker_id)
-        return 0 if heard is None else heard.at_ms
+        return max(self._since_ms.get(broker_id, self._now_ms()), 0 if heard is None else heard.at_ms)
+
+    def is_transient(self, broker_id: int) -> bool:
+        """Whether a broker, or this one, has said that its node may be taken away at any time."""
+        if broker_id == self._peers.local.broker_id:
+            return self._is_transient
+        heard = self._heard.get(broker_id)
+        return heard is not None and heard.is_transient
 
     def answered_ms(self, broker_id: int) -> int:
         """Whatever was sent to another broker by then is answered, or never will be."""
@@ -355,8 +454,9 @@ class BrokerLiveness:
         replica.host.mark(replica)
 
     def _heard_members(self, replica: Replica[Any]) -> dict[int, int]:
+        heard, now_ms = self._heard, self._now_ms()
         return {
-            member: self._heard[host].at_ms for member, host in replica.hosts.items() if host in self._heard
+            member: heard[host].until_ms(now_ms) for member, host in replica.hosts.items() if host in heard
         }
 
     def _members_retired(self, members: frozenset[int], now_ms: int) -> None:

@@ -1,12 +1,15 @@
-"""Connections from this broker to every other, and the addresses of all brokers.
+"""Connections from this broker to others, and the addresses of all brokers.
 
 Two connections lead to each peer: *control* for heartbeats, votes and everything small and urgent, *bulk* for
 entries and their acknowledgements, so that a large frame cannot delay a heartbeat. Each broker of a pair
 opens its own two, and sends its Raft messages, responses included, only on those. A message for a peer that
 cannot be reached is dropped, because Raft repeats what matters.
 
+Connections to a broker's contacts are kept (``contacts.py``). Others are opened when something is to be sent,
+and closed after a minute without use.
+
 Addresses are soft state: broker id -> (incarnation, host, port), where the highest incarnation wins. They are
-given by whoever starts the brokers, exchanged in handshakes and between connected peers, and remembered on
+given by whoever starts the brokers, exchanged in handshakes and passed on (``gossip.py``), and remembered on
 disk.
 """
 
@@ -14,7 +17,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 from raftlog.broker.replication.message_codec import encode_messages
@@ -23,7 +28,7 @@ from raftlog.net.connection import RpcConnection
 from raftlog.net.dialer import Dialer
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import Runtime
-from raftlog.net.rpc import Addresses, OneWay
+from raftlog.net.rpc import OneWay
 from raftlog.raft.types import AppendRequest, AppendResponse, InstallSnapshot, Message
 from raftlog.record.frame import Buffer
 
@@ -35,6 +40,12 @@ Address = tuple[int, str, int]
 _DIAL_TIMEOUT_S: Final = 3.0
 _BACKOFF_MIN_S: Final = 0.02
 _BACKOFF_MAX_S: Final = 0.5
+_BACKOFF_REFUSED_S: Final = 4.0
+"""Where no process listens. The next one there connects by itself, or is heard of."""
+_UNUSED_S: Final = 60.0
+"""Longer than any request waits for its answer."""
+_LINKS_AT_ONCE: Final = 64
+"""After sending to so many brokers, which takes a few milliseconds, the event loop does other things."""
 _FRAME_BYTES: Final = 8 * 1024 * 1024
 """Limit of the entries in one frame, unless a single message has more. A peer refuses frames above
 ``FRAME_BYTES_MAX``, and when it comes back many groups may have much for it at once."""
@@ -54,6 +65,8 @@ class _Link:
         "is_changing",
         "nudge",
         "task",
+        "told",
+        "tried",
     )
 
     def __init__(self, broker_id: int) -> None:
@@ -64,6 +77,9 @@ class _Link:
         self.bulk: RpcConnection | None = None
         self.control_out: list[Message] = []
         self.bulk_out: list[Message] = []
+        self.told: list[OneWay] = []
+        self.tried = asyncio.Event()
+        """The first attempt to connect is over."""
         self.is_changing = False
         """The connections were closed to be opened again with TLS."""
         self.nudge = asyncio.Event()
@@ -71,7 +87,7 @@ class _Link:
 
 
 class Peers:
-    """The connections of one broker to all others.
+    """The connections of one broker to others.
 
     Args:
         runtime: network and randomness.
@@ -110,29 +126,31 @@ class Peers:
         self._on_replaced = on_replaced
         self._links: dict[int, _Link] = {}
         self._waiting: dict[_Link, None] = {}
+        self._kept: set[int] = set()
+        self._used_s: dict[int, float] = {}
+        """Broker id -> when its link was last used, for those that are not kept."""
+        self._is_flush_due = False
         self._gone: set[int] = set()
         self._closed = False
         self.addresses: dict[int, Address] = {}
 
     # -- addresses -------------------------------------------------------------------------------------------
 
-    def learn(self, addresses: Mapping[int, Address]) -> None:
-        """Take over addresses that are newer than the known ones, and connect to those brokers."""
+    def learn(self, addresses: Mapping[int, Address]) -> dict[int, Address]:
+        """Take over addresses that are newer than the known ones, and return these."""
+        known = self.addresses.get
         news = {
             broker_id: address
             for broker_id, address in addresses.items()
-            if self._is_news(broker_id, address)
+            if address != known(broker_id) and self._is_news(broker_id, address)
         }
-        if not news:
-            return
-        self.addresses.update(news)
-        for broker_id in news:
-            if broker_id != self.local.broker_id:
-                self._dial(broker_id)
-        for link in self._links.values():
-            if link.broker_id not in news:
-                _send(link.control, Addresses(self.addresses))
-        self._on_learned()
+        if news:
+            self.addresses.update(news)
+            for broker_id in news:
+                if broker_id in self._kept or broker_id in self._links:
+                    self._dial(broker_id)
+            self._on_learned()
+        return news
 
     def _is_news(self, broker_id: int, address: Address) -> bool:
         known = self.addresses.get(broker_id)
@@ -148,11 +166,47 @@ class Peers:
             return False
         self._gone.add(broker_id)
         self.addresses.pop(broker_id, None)
-        link = self._links.pop(broker_id, None)
-        if link is not None and link.task is not None:
-            self._waiting.pop(link, None)
-            link.task.cancel()
+        if self._drop(broker_id):
             self._on_down(broker_id)
+        return True
+
+    # -- links -----------------------------------------------------------------------------------------------
+
+    def keep(self, broker_id: int) -> None:
+        """Stay connected to that broker, as soon as its address is known."""
+        self._kept.add(broker_id)
+        self._used_s.pop(broker_id, None)
+        if broker_id not in self._links:
+            self._dial(broker_id)
+
+    def release(self, broker_id: int) -> None:
+        """Stay connected to that broker only while there is something to send."""
+        self._kept.discard(broker_id)
+        if broker_id in self._links:
+            self.visit(broker_id)
+
+    def visit(self, broker_id: int) -> None:
+        """Connect to that broker for a while, if its address is known."""
+        if broker_id not in self._links:
+            self._dial(broker_id)
+        if broker_id not in self._kept and broker_id in self._links:
+            self._used_s[broker_id] = asyncio.get_running_loop().time()
+
+    def close_unused(self) -> None:
+        """Close the connections that are not kept, and were not used for a while."""
+        before_s = asyncio.get_running_loop().time() - _UNUSED_S
+        for broker_id in [each for each, used_s in self._used_s.items() if used_s < before_s]:
+            self._drop(broker_id)
+
+    def _drop(self, broker_id: int) -> bool:
+        """End a link. Returns False if there is none."""
+        self._used_s.pop(broker_id, None)
+        link = self._links.pop(broker_id, None)
+        if link is None or link.task is None:
+            return False
+        self._waiting.pop(link, None)
+        link.task.cancel()
+        link.tried.set()
         return True
 
     def connect_now(self, broker_id: int) -> None:
@@ -167,6 +221,25 @@ class Peers:
             return True
         link = self._links.get(broker_id)
         return link is not None and link.bulk is not None
+
+    def is_down(self, broker_id: int) -> bool:
+        """Whether this broker has tried to connect to that one, or has no address to try, and is not
+        connected."""
+        link = self._links.get(broker_id)
+        if link is None:
+            return broker_id not in self.addresses
+        return link.bulk is None and link.tried.is_set()
+
+    async def connect(self, broker_id: int, timeout: float, *, bulk: bool = False) -> RpcConnection:
+        """:meth:`connection`, also to a broker that is no contact. Waits only for the first attempt to open
+        it, and no longer than ``timeout`` seconds."""
+        self.visit(broker_id)
+        link = self._links.get(broker_id)
+        if link is not None and not link.tried.is_set():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout):
+                    await link.tried.wait()
+        return self.connection(broker_id, bulk=bulk)
 
     def connection(self, broker_id: int, *, bulk: bool = False) -> RpcConnection:
         """The control connection, for requests; the ``bulk`` one for those with large answers.
@@ -186,42 +259,61 @@ class Peers:
         """Queue a message; it leaves with the next :meth:`flush`."""
         link = self._links.get(broker_id)
         if link is None or link.bulk is None:
+            self.visit(broker_id)
             return
         (link.bulk_out if type(message) in _BULK else link.control_out).append(message)
         self._waiting[link] = None
 
     def broadcast(self, message: OneWay) -> None:
-        """Send a small message to every peer at once, on the control connection."""
-        self.send_each(lambda _: message)
+        """Send a small message to every peer that is connected."""
+        self.tell_all(self._links, message)
 
-    def send_each(self, message_for: Callable[[int], OneWay]) -> None:
-        """The same, with a message for each broker."""
-        for link in self._links.values():
-            _send(link.control, message_for(link.broker_id))
+    def tell_all(self, broker_ids: Iterable[int], message: OneWay) -> None:
+        """Send a small message to these peers, on the control connection."""
+        for broker_id in sorted(broker_ids):
+            link = self._links.get(broker_id)
+            if link is not None and link.control is not None:
+                link.told.append(message)
+                self._waiting[link] = None
+        self.flush()
 
     def tell(self, broker_id: int, message: OneWay) -> None:
-        """Send a small message to one peer at once, on the control connection."""
+        """Send a small message to one peer at once, on the control connection, after all that is queued."""
         link = self._links.get(broker_id)
         if link is not None:
+            if link in self._waiting:
+                del self._waiting[link]
+                _flush(link)
             _send(link.control, message)
 
     def flush(self) -> None:
-        """Send queued messages: one frame per connection, or a few if there is much."""
-        if not self._waiting:
+        """Send queued messages: one frame per connection, or a few if there is much. If they are for very
+        many brokers, later turns of the loop send the rest."""
+        waiting = self._waiting
+        if len(waiting) > _LINKS_AT_ONCE:
+            self._flush_some()
+        elif waiting:
+            for link in waiting:
+                _flush(link)
+            waiting.clear()
+
+    def _flush_some(self) -> None:
+        if self._is_flush_due:
             return
-        for link in self._waiting:
-            if link.control_out:
-                _send(link.control, *encode_messages(link.control_out))
-                link.control_out = []
-            if link.bulk_out:
-                _send_entries(link.bulk, link.bulk_out)
-                link.bulk_out = []
-        self._waiting.clear()
+        for link in list(islice(self._waiting, _LINKS_AT_ONCE)):
+            del self._waiting[link]
+            _flush(link)
+        self._is_flush_due = True
+        asyncio.get_running_loop().call_soon(self._flush_more)
+
+    def _flush_more(self) -> None:
+        self._is_flush_due = False
+        self.flush()
 
     # -- connecting ------------------------------------------------------------------------------------------
 
     def _dial(self, broker_id: int) -> None:
-        if self._closed:
+        if self._closed or broker_id not in self.addresses or broker_id == self.local.broker_id:
             return
         link = self._links.get(broker_id)
         if link is None:
@@ -250,6 +342,7 @@ class Peers:
             try:
                 control, bulk = await self._open_both(link.broker_id, down)
             except (StaleIncarnation, ForeignDataDir) as error:
+                link.tried.set()
                 self._on_replaced(error)
                 return
             except (RaftlogError, ValueError, OverflowError) as error:
@@ -257,21 +350,23 @@ class Peers:
                 logger.debug(
                     "broker %d cannot reach broker %d: %s", self.local.broker_id, link.broker_id, error
                 )
+                link.tried.set()
                 if link.is_changing:
                     link.is_changing = False
                     self._on_down(link.broker_id)
                 link.nudge.clear()
+                is_refused = isinstance(error.__cause__, ConnectionRefusedError)
                 try:
                     async with asyncio.timeout(backoff * self._runtime.random.uniform(0.5, 1.0)):
                         await link.nudge.wait()
                     backoff = _BACKOFF_MIN_S
                 except TimeoutError:
-                    backoff = min(backoff * 2, _BACKOFF_MAX_S)
+                    backoff = min(backoff * 2, _BACKOFF_REFUSED_S if is_refused else _BACKOFF_MAX_S)
                 continue
             backoff = _BACKOFF_MIN_S
             link.is_changing = False
             link.control, link.bulk = control, bulk
-            _send(control, Addresses(self.addresses))
+            link.tried.set()
             incarnation = control.peer.incarnation
             restarted, link.incarnation = incarnation != link.incarnation, incarnation
             self._on_up(link.broker_id, incarnation if restarted else None)
@@ -279,7 +374,7 @@ class Peers:
                 await down.wait()
             finally:
                 link.control = link.bulk = None
-                link.control_out, link.bulk_out = [], []
+                link.control_out, link.bulk_out, link.told = [], [], []
                 control.close()
                 bulk.close()
             if not self._closed and not link.is_changing:
@@ -323,10 +418,22 @@ class Peers:
         """Close every connection and open no more."""
         self._closed = True
         tasks = [link.task for link in self._links.values() if link.task is not None]
-        for task in tasks:
-            task.cancel()
+        for broker_id in list(self._links):
+            self._drop(broker_id)
         await asyncio.gather(*tasks, return_exceptions=True)
-        self._links.clear()
+
+
+def _flush(link: _Link) -> None:
+    if link.control_out:
+        _send(link.control, *encode_messages(link.control_out))
+        link.control_out = []
+    if link.bulk_out:
+        _send_entries(link.bulk, link.bulk_out)
+        link.bulk_out = []
+    if link.told:
+        for message in link.told:
+            _send(link.control, message)
+        link.told = []
 
 
 def _send_entries(connection: RpcConnection | None, messages: Sequence[Message]) -> None:

@@ -1,8 +1,7 @@
-"""Handles requests that change topics and brokers, and those of the controller.
+"""Handles requests that change topics and brokers.
 
 Partitions are added to a topic at once. A new replication factor, and which brokers are draining, is only
-stored in the metadata, and the controller carries it out. The controller gets the metadata as a snapshot, and
-asks each broker about the groups that it leads.
+stored in the metadata, and the controller carries it out.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ from raftlog.broker.metadata.metadata_service import TOPIC_PARTITIONS_MAX
 from raftlog.broker.metadata.topic_config import check_insync, plan_change
 from raftlog.broker.requests.metadata_changes import propose_changes
 from raftlog.broker.requests.replies import answer
-from raftlog.broker.requests.status import broker_row
 from raftlog.config import TopicConfig
 from raftlog.errors import ConfigError, InvalidReplicationFactor, RaftlogError
 from raftlog.net import rpc_cluster
@@ -31,11 +29,6 @@ from raftlog.net.rpc_cluster import (
     DeleteRecordsResponse,
     DrainRequest,
     DrainResponse,
-    ImageRequest,
-    ImageResponse,
-    LedRow,
-    ReportRequest,
-    ReportResponse,
 )
 from raftlog.net.server import Reply
 from raftlog.state.image import Topic
@@ -49,7 +42,7 @@ from raftlog.state.metadata_commands import (
 
 
 class AdminRequests:
-    """Handlers for the requests of ``rpc_cluster``.
+    """Handlers for the requests of ``rpc_cluster`` that users send.
 
     Args:
         broker: the broker that answers.
@@ -62,8 +55,6 @@ class AdminRequests:
             rpc_cluster.ConfigureTopicRequest: self._configure_topic,
             rpc_cluster.DeleteRecordsRequest: self._delete_records,
             rpc_cluster.DrainRequest: self._drain,
-            rpc_cluster.ImageRequest: self._get_image,
-            rpc_cluster.ReportRequest: self._get_report,
         }
 
     # -- users -----------------------------------------------------------------------------------------------
@@ -167,31 +158,6 @@ class AdminRequests:
             return DrainResponse(self._broker.metadata.image.applied_index)
 
         propose_changes(replica, decide, reply, done)
-
-    # -- the controller --------------------------------------------------------------------------------------
-
-    def _get_image(self, request: ImageRequest, payload: memoryview, reply: Reply) -> None:
-        self._broker.metadata.replica.check_leading()
-        image = self._broker.metadata.image
-        is_outdated = image.applied_index != request.known
-        own, liveness = self._broker.broker_id, self._broker.liveness
-        live = [broker_id for broker_id in image.brokers if broker_id == own or liveness.is_heard(broker_id)]
-        voters = self._broker.metadata.replica.voting_brokers
-        reply.ok(ImageResponse(image.applied_index, live, voters), (image.snapshot(),) if is_outdated else ())
-
-    def _get_report(self, request: ReportRequest, payload: memoryview, reply: Reply) -> None:
-        own = self._broker.metadata.replica
-        rows = [
-            LedRow(
-                replica.replica_id,
-                replica.node.conf.voters,
-                replica.log.size_bytes,
-                replica.node.conf.is_joint or bool(replica.node.conf.learners),
-            )
-            for replica in self._broker.replicas
-            if replica is not own and replica.staged is not None
-        ]
-        reply.ok(ReportResponse(broker_row(self._broker), rows))
 
 
 def _check_factor(staged: MetadataState, factor: int) -> None:

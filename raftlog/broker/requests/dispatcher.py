@@ -19,6 +19,7 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.record_replica import ignore_result
 from raftlog.broker.replication.message_codec import decode_messages
 from raftlog.broker.requests.admin_requests import AdminRequests
+from raftlog.broker.requests.controller_requests import ControllerRequests
 from raftlog.broker.requests.coordinator_requests import CoordinatorRequests
 from raftlog.broker.requests.fetch_sessions import FetchSessions
 from raftlog.broker.requests.offsets import list_offsets
@@ -108,6 +109,7 @@ class RequestDispatcher:
         self._coordination = CoordinatorRequests(broker)
         self._handlers |= self._coordination.handlers
         self._handlers |= AdminRequests(broker).handlers
+        self._handlers |= ControllerRequests(broker, partial(broker_row, broker)).handlers
         self._handlers |= SecurityRequests(broker).handlers
         self._handlers |= QueueRequests(broker).handlers
 
@@ -245,8 +247,7 @@ class RequestDispatcher:
                 connection.peer.broker_id, connection.peer.incarnation, message
             )
         elif type(message) is rpc.Addresses:
-            broker.learn(message.brokers)
-            broker.leaders.heard(connection.peer.broker_id, message)
+            broker.gossip.heard(connection.peer.broker_id, connection.peer.incarnation, message)
 
     def on_close(self, connection: ServerConnection, error: Exception | None) -> None:
         self._fetches.connection_lost(connection)
@@ -377,7 +378,7 @@ class RequestDispatcher:
             leader = None  # a learner keeps the last leader that it knew, but clients must not rely on it
         return rpc.MetadataResponse(
             cluster_id=broker.identity.cluster_id,
-            brokers=broker_rows(broker),
+            brokers=[] if request.without_brokers else broker_rows(broker),
             topics=[self._topic_rows.row(topic) for topic in topics],
             unknown_topics=unknown,
             version=image.applied_index,

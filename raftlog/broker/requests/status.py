@@ -40,7 +40,7 @@ def broker_rows(broker: Broker) -> list[BrokerRow]:
             rows.append(broker_row(broker))
             continue
         incarnation, host, port = broker.peers.addresses.get(broker_id, (0, "", 0))
-        state = _state(known) if broker.peers.is_up(broker_id) else "lost"
+        state = _state(known) if broker.contacts.is_alive(broker_id) else "lost"
         kafka = broker.leaders.kafka_server(broker_id)
         rows.append(BrokerRow(broker_id, host, port, incarnation, known.node_id, state, kafka=kafka))
     return rows

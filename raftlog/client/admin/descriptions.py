@@ -9,12 +9,12 @@ from typing import Any
 
 import msgspec
 
+from raftlog.client.cluster.leaderless import METADATA
 from raftlog.net.rpc import BrokerRow, BrokerStatusResponse, GroupOffset, GroupRow, ReplicaRow, TopicRow
 from raftlog.record.gap import GAP_OFFSETS, offsets_between
 from raftlog.record.types import TopicPartition
 
 LEADER = "leader"
-METADATA = "__metadata"
 
 
 class PartitionDescription(msgspec.Struct, frozen=True):

@@ -24,7 +24,7 @@ from raftlog.client.admin.descriptions import (
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import QueueAdmin, QueueDescription
 from raftlog.client.admin.topics import Admin
-from raftlog.client.cluster.leaderless import CAUSE, consent, lost_power
+from raftlog.client.cluster.leaderless import CAUSE, RECOVER, consent, lost_power
 from raftlog.client.cluster.process_client import Connects
 from raftlog.errors import RaftlogError
 from raftlog.telemetry.visible import shell_word, visible
@@ -152,7 +152,7 @@ def _missing_brokers(
         leaderless = sum(each.leader is None for each in partitions)
         stuck = [_count(leaderless, "partition")] if leaderless else []
         stuck += ["the metadata"] if problems[0].kind == "metadata" else []
-        do = f"start {_their(lost)}, then `raftlog start`" if lost else problems[0].do
+        do = f"start {_their(lost)}, then `raftlog start`, {RECOVER}" if lost else problems[0].do
         return f"{cause}{' and '.join(stuck)} cannot be written: {do}"
     behind = sum(bool(each.lagging) for each in partitions)
     return f"{cause}{_count(behind, 'partition')} {_are(behind)} under-replicated: {problems[0].do}"
@@ -499,10 +499,7 @@ def _bring_back(cluster: ClusterDescription, holders: Sequence[int]) -> str:
     away = [each for each in holders if each not in known or known[each].state == "lost"]
     if not away:
         return "wait some seconds for an election; if there is none, look at the brokers' logs"
-    return (
-        f"bring back {_brokers(away)} (start {_their(away)}, then `raftlog start`), "
-        "or see `raftlog recover --help` if their disks are lost for good"
-    )
+    return f"bring back {_brokers(away)} (start {_their(away)}, then `raftlog start`), {RECOVER}"
 
 
 def _silent(ids: Sequence[int]) -> str:

@@ -48,6 +48,8 @@ R = TypeVar("R", bound=msgspec.Struct)
 REQUEST_TIMEOUT_S: Final = 10.0
 ASK_S: Final = 0.25
 """How long one round of requests for leaders waits for answers."""
+_ASK_ALL_MAX: Final = 8
+"""If more brokers host partitions without a known leader, only some are asked at a time."""
 UNKNOWN_TOPIC_GRACE_S: Final = 0.3
 """How long the client asks again for an unknown topic, which may have been created a moment ago through
 another broker."""
@@ -119,6 +121,8 @@ class ClusterClient:
         self.last_error: RaftlogError | None = None
         """The last error because of which no broker could be reached."""
         self.leaderless = Leaderless()
+        self._unanswered: set[int] = set()
+        """Brokers of a large cluster that were asked for leaders."""
         self._seekers: dict[PartitionView, list[asyncio.Future[RpcConnection]]] = {}
         self._seek_wakeup = asyncio.Event()
         self._seek_afresh = False
@@ -238,9 +242,15 @@ class ClusterClient:
         return max(answers, key=attrgetter("version"))
 
     async def _ask_one(
-        self, connection: RpcConnection, topics: list[str] | None, timeout: float, seen: int = 0
+        self,
+        connection: RpcConnection,
+        topics: list[str] | None,
+        timeout: float,
+        seen: int = 0,
+        *,
+        briefly: bool = False,
     ) -> MetadataResponse:
-        response, _ = await self.call(connection, MetadataRequest(topics, seen), timeout=timeout)
+        response, _ = await self.call(connection, MetadataRequest(topics, seen, briefly), timeout=timeout)
         self._learn(response)
         return response
 
@@ -522,13 +532,15 @@ class ClusterClient:
                     future.set_result(connection)
 
     async def _ask_hosts(self) -> None:
-        """Ask all brokers that host a partition without a known leader, and wait for their answers for
-        ASK_S."""
+        """Ask brokers that host a partition without a known leader, and wait for their answers for ASK_S."""
         topics = sorted({view.topic for view in self._seekers if view is not self.metadata_view})
         hosts = {broker for view in self._seekers for broker in view.replicas}
         for broker in hosts:
             self.connections.dial(broker)
         asked = [connection for broker in hosts if (connection := self.connections.open(broker)) is not None]
+        if len(asked) > _ASK_ALL_MAX:
+            await self._ask_some({each.peer.broker_id: each for each in asked}, topics)
+            return
         if not asked:
             try:
                 async with asyncio.timeout(ASK_S):
@@ -541,9 +553,30 @@ class ClusterClient:
         waiting = [self.spawn(self._ask_quietly(connection, topics)) for connection in asked]
         await asyncio.wait(waiting, timeout=ASK_S)
 
-    async def _ask_quietly(self, connection: RpcConnection, topics: list[str]) -> None:
+    async def _ask_some(self, hosts: dict[int, RpcConnection], topics: list[str]) -> None:
+        """Each answer has all partitions. So in a large cluster ask one host of each partition, by chance
+        another one in each round, and none that has yet to answer."""
+        chosen: dict[int, asyncio.Task[None]] = {}
+        for view in self._seekers:
+            free = [each for each in view.replicas if each in hosts and each not in self._unanswered]
+            if free and chosen.keys().isdisjoint(view.replicas):
+                broker_id = self.runtime.random.choice(free)
+                self._unanswered.add(broker_id)
+                chosen[broker_id] = self.spawn(
+                    self._ask_quietly(hosts[broker_id], topics, briefly=bool(chosen))
+                )
+                chosen[broker_id].add_done_callback(partial(self._answered, broker_id))
+        if chosen:
+            await asyncio.wait(chosen.values(), timeout=ASK_S)
+
+    def _answered(self, broker_id: int, _task: asyncio.Task[None]) -> None:
+        self._unanswered.discard(broker_id)
+
+    async def _ask_quietly(
+        self, connection: RpcConnection, topics: list[str], *, briefly: bool = False
+    ) -> None:
         with contextlib.suppress(RaftlogError):  # other brokers are asked too, and the next round asks again
-            await self._ask_one(connection, topics, REQUEST_TIMEOUT_S)
+            await self._ask_one(connection, topics, REQUEST_TIMEOUT_S, briefly=briefly)
             self._settle()
 
     # -- background tasks, and the end -----------------------------------------------------------------------

@@ -3,6 +3,8 @@
 With ``flush="interval"`` a replica whose machine went down may lack records that it had acknowledged, so it
 does not vote until a leader has made up for that. If a majority lost power together, there is none. Then the
 topic's ``unclean_leader_election`` has to say that the partition may continue with what is left.
+
+The metadata have no leader without a majority of their voters, however many other brokers run.
 """
 
 from __future__ import annotations
@@ -15,10 +17,12 @@ from typing import Final
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import RaftlogError
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import AMNESIAC, BrokerStatusRequest
+from raftlog.net.rpc import AMNESIAC, BrokerStatusRequest, BrokerStatusResponse
 
 log = logging.getLogger("raftlog.client")
 
+METADATA: Final = "__metadata"
+"""The topic of the metadata group's replicas."""
 FIRST_S: Final = 2.0
 """Nobody asks why before a partition has had no leader for so long: an election takes a moment."""
 _AGAIN_S: Final = 10.0
@@ -39,6 +43,22 @@ def lost_power(replicas: Collection[int], faults: Mapping[int, str]) -> bool:
 CAUSE = "most of its replicas lost power together and may lack their last records"
 
 
+RECOVER: Final = "or see `raftlog recover --help` if their disks are lost for good"
+
+
+def _without_voters(statuses: Sequence[BrokerStatusResponse]) -> str:
+    """Say so if these brokers know that most voters of the metadata are not among them."""
+    rows = [row for status in statuses for row in status.replicas if row.topic == METADATA]
+    voters = max(rows, key=lambda row: (row.term, row.last_index)).voters if rows else []
+    missing = sorted(set(voters) - {status.broker.id for status in statuses})
+    if not missing or 2 * len(missing) < len(voters):
+        return ""
+    return (
+        f"of the {len(voters)} brokers that vote on it, these do not answer: {', '.join(map(str, missing))}; "
+        f"start their nodes, then `raftlog start`, {RECOVER}"
+    )
+
+
 def consent(topic: str) -> str:
     """The command that lets the partitions of a topic continue without them."""
     return f"`raftlog topics alter {topic} --config unclean_leader_election=true`"
@@ -50,13 +70,11 @@ class Leaderless:
     def __init__(self) -> None:
         self._since: dict[PartitionView, float] = {}
         self._asked_at = 0.0
-        self._stuck: set[PartitionView] = set()
+        self._stuck: dict[PartitionView, str] = {}
 
     def why(self, view: PartitionView) -> str:
         """Why the partition has no leader, and what to do; empty if that is not known."""
-        return (
-            f"{CAUSE}; {consent(view.topic)} lets it go on with what is left" if view in self._stuck else ""
-        )
+        return self._stuck.get(view, "")
 
     async def look(self, views: Collection[PartitionView], hosts: Sequence[RpcConnection]) -> None:
         """Ask these brokers, if it is time for that. What is new is logged.
@@ -67,26 +85,31 @@ class Leaderless:
         """
         now = asyncio.get_running_loop().time()
         self._since = {view: self._since.get(view, now) for view in views}
-        self._stuck &= self._since.keys()
+        self._stuck = {view: why for view, why in self._stuck.items() if view in self._since}
         old = [view for view, since in self._since.items() if now - since >= FIRST_S]
         if not old or not hosts or now < self._asked_at + _AGAIN_S:
             return
         self._asked_at = now
-        request = BrokerStatusRequest(sorted({view.topic for view in old}))
+        request = BrokerStatusRequest(sorted({view.topic if view.topic_id else METADATA for view in old}))
         answers = await asyncio.gather(
             *(host.call(request, timeout=_ANSWER_S) for host in hosts), return_exceptions=True
         )
         faults: dict[tuple[str, int], dict[int, str]] = {}
+        statuses = []
         for answer in answers:
             if isinstance(answer, RaftlogError):  # it may be gone, or an old one that does not tell
                 continue
             if isinstance(answer, BaseException):
                 raise answer
+            statuses.append(answer[0])
             for row in answer[0].replicas:
                 faults.setdefault((row.topic, row.partition), {})[answer[0].broker.id] = row.fault
         for view in old:
-            if not lost_power(view.replicas, faults.get((view.topic, view.index), {})):
-                self._stuck.discard(view)
-            elif view not in self._stuck:
-                self._stuck.add(view)
-                log.warning("%s has no leader: %s", view, self.why(view))
+            why = ""
+            if not view.topic_id:
+                why = _without_voters(statuses)
+            elif lost_power(view.replicas, faults.get((view.topic, view.index), {})):
+                why = f"{CAUSE}; {consent(view.topic)} lets it go on with what is left"
+            if why and why != self.why(view):
+                log.warning("%s has no leader: %s", view, why)
+            self._stuck[view] = why

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from raftlog.broker.bootstrap.joining import JOINING_PATH, JoiningPlan, join
-from raftlog.broker.metadata.metadata_replica import METADATA_VOTERS_MAX, MetadataReplica
+from raftlog.broker.metadata.metadata_replica import MetadataReplica
+from raftlog.broker.metadata.voters import METADATA_VOTERS_MAX
 from raftlog.broker.requests.status import broker_rows
 from raftlog.controller.reconcile import Policy
 from raftlog.errors import AuthenticationFailed, Busy, ForeignDataDir, RaftlogError, RequestTimeout

@@ -50,7 +50,7 @@ class Brokers:
         assert request is REQUEST, "it is not encoded"
         reply.ok(self._answer(0))
 
-    def connection(self, broker_id, *, bulk):
+    async def connect(self, broker_id, timeout, *, bulk):
         assert broker_id != 0
 
         async def call(request, payload, *, timeout):

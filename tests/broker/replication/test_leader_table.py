@@ -89,7 +89,7 @@ def test_leaders_of_deleted_topics_are_forgotten_and_of_new_ones_are_not() -> No
         table.forget_deleted([ONE, TWO])
         table.forget_deleted([TWO])
         assert table.find(ONE, 0) is None
-        table.heard(1, Addresses({}, ("h", 1), {ONE: {0: 2}}))  # from a broker with older metadata
+        table.heard(1, 0, Addresses({}, ("h", 1), {ONE: {0: 2}}))  # from a broker with older metadata
         assert table.find(ONE, 0) is None
 
     task = loop.run_as("broker", learn())

@@ -279,13 +279,13 @@ def test_a_leader_that_comes_back_before_it_was_missed_is_not_believed_in(
 
 def test_no_leader_rests_whose_follower_was_never_heard(monkeypatch: pytest.MonkeyPatch) -> None:
     """A broker of an older release does not beat: groups with members there go on as they always did."""
-    send_each = Peers.send_each
+    tell = Peers.tell
 
-    def all_but_one(self: Peers, message_for: Any) -> None:
-        if self.local.broker_id != 2:
-            send_each(self, message_for)
+    def all_but_one(self: Peers, broker_id: int, message: Any) -> None:
+        if self.local.broker_id != 2 or not isinstance(message, BrokerHeartbeat):
+            tell(self, broker_id, message)
 
-    monkeypatch.setattr(Peers, "send_each", all_but_one)
+    monkeypatch.setattr(Peers, "tell", all_but_one)
     with World(3, partitions=PARTITIONS, replication=3) as world:
         world.leader()
         world.loop.run_for(10.0)  # preferred leaders are back in office
@@ -301,7 +301,7 @@ def test_no_leader_rests_whose_follower_was_never_heard(monkeypatch: pytest.Monk
             world.loop.run_for(0.05)
             assert not any(replica.node.quiet for replica in led)
         assert [replica.node.term for replica in led] == before
-        monkeypatch.setattr(Peers, "send_each", send_each)
+        monkeypatch.setattr(Peers, "tell", tell)
         rest(world)
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftlog.broker.replication.peers import Address, Peers
-from raftlog.errors import AuthenticationFailed
+from raftlog.errors import AuthenticationFailed, ConnectionLost
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import Runtime
@@ -31,6 +31,7 @@ class Member:
         self.name = f"b{broker_id}"
         self.heard: list[str] = []
         self.learned = 0
+        self.keeps_all = True
         self.received: list[tuple[str, Any]] = []
         network = world.network.for_node(self.name, self.name)
         runtime = Runtime(network, random.Random(broker_id), lambda: 0, world.loop.time)
@@ -41,14 +42,20 @@ class Member:
             runtime,
             self.server.local,
             SECRET,
-            on_up=lambda other, _: self.heard.append(f"up {other}"),
+            on_up=self._on_up,
             on_down=lambda other: self.heard.append(f"down {other}"),
             on_learned=self._on_learned,
             on_replaced=lambda error: self.heard.append(type(error).__name__),
         )
 
+    def _on_up(self, other, _incarnation):
+        self.heard.append(f"up {other}")
+        self.peers.tell(other, Addresses(self.peers.addresses))
+
     def _on_learned(self) -> None:
         self.learned += 1
+        for other in self.peers.addresses if self.keeps_all else ():
+            self.peers.keep(other)
 
     def on_open(self, connection: ServerConnection) -> None:
         """Nothing to refuse."""
@@ -134,19 +141,76 @@ def test_one_that_is_told_introduces_itself_and_both_sides_connect(links: Links)
     assert not zero.peers.is_up(7)
 
 
-def test_what_is_learned_is_passed_on(links: Links) -> None:
-    """A third broker that one of two knows is soon known to the other, and the newest incarnation wins."""
-    links.loop.run_until(links.both_up, 5.0)
-    links.add(2)
+def test_the_newest_incarnation_wins(links: Links) -> None:
     links.learn(0, {2: (1, "b2", PORT)})
-    links.loop.run_until(lambda: links.members[1].peers.is_up(2) and links.members[2].peers.is_up(1), 5.0)
-    learned = links.members[1].learned
     links.learn(0, {2: (3, "elsewhere", PORT)})
-    links.loop.run_until(lambda: links.members[1].peers.addresses[2] == (3, "elsewhere", PORT), 5.0)
-    assert links.members[1].learned == learned + 1
+    learned = links.members[0].learned
     for older_or_the_same in (2, 3):
         links.learn(0, {2: (older_or_the_same, "b2", PORT)})
     assert links.members[0].peers.addresses[2] == (3, "elsewhere", PORT)
+    assert links.members[0].learned == learned
+
+
+def test_a_stranger_is_connected_for_a_request_and_left_when_none_has_followed(links):
+    zero, stranger = links.members[0], links.add(2)
+    links.loop.run_until(links.both_up, 5.0)
+    zero.keeps_all = stranger.keeps_all = False
+    links.learn(0, {2: (1, "b2", PORT)})
+
+    async def sweep():
+        zero.peers.close_unused()
+
+    links.loop.run_for(5.0)
+    assert not stranger.server.connections
+    assert not zero.peers.is_down(2), "it was not tried"
+    for _ in range(2):
+        assert links.run(zero.peers.connect(2, 1.0), "b0").peer.broker_id == 2
+        links.loop.run_for(40.0)
+        links.run(sweep(), "b0")
+        assert zero.peers.is_up(2)
+    links.loop.run_for(40.0)
+    links.run(sweep(), "b0")
+    links.loop.run_until(lambda: not stranger.server.connections, 1.0)
+    assert zero.heard == ["up 1", "up 2"], "a contact stays, and to leave a stranger is no failure"
+
+
+def test_only_the_first_request_waits_for_a_stranger_that_is_gone(links):
+    zero = links.members[0]
+    zero.keeps_all = False
+    links.add(2)
+    links.network.power_cut("b2")
+    links.learn(0, {2: (1, "b2", PORT)})
+    waited = []
+    for timeout in (1.0, 10.0, 10.0):
+        start = links.loop.time()
+        with pytest.raises(ConnectionLost):
+            links.run(zero.peers.connect(2, timeout), "b0")
+        waited.append(round(links.loop.time() - start))
+    assert waited == [1, 2, 0]
+    assert zero.peers.is_down(2)
+
+
+def test_messages_for_very_many_brokers_leave_in_several_turns_and_before_later_ones(links, monkeypatch):
+    monkeypatch.setattr("raftlog.broker.replication.peers._LINKS_AT_ONCE", 2)
+    zero, others = links.members[0], range(2, 9)
+    for each in others:
+        links.add(each).keeps_all = False
+    links.learn(0, {each: (1, f"b{each}", PORT) for each in others})
+    links.loop.run_for(1.0)
+
+    async def send_to_all():
+        for each in others:
+            links.members[each].received.clear()
+            zero.peers.send(each, heartbeat())
+        zero.peers.flush()
+        waiting = len(zero.peers._waiting)
+        zero.peers.tell(8, Addresses({}))
+        return waiting
+
+    assert links.run(send_to_all(), "b0") == 5
+    links.loop.run_for(1.0)
+    got = [[type(message) for _, message in links.members[each].received] for each in others]
+    assert got == [[RaftMessages]] * 6 + [[RaftMessages, Addresses]]
 
 
 def test_nobody_tells_a_broker_where_it_is(links: Links) -> None:

@@ -71,7 +71,8 @@ def test_several_problems_with_one_cause_are_one_sentence() -> None:
     assert kinds(health) == ["metadata", "unwritable", "lost", "lag"]
     assert str(health) == (
         "brokers 1, 2 do not answer, so 5 partitions and the metadata cannot be written: "
-        "start their nodes, then `raftlog start`; 1 more problem"
+        "start their nodes, then `raftlog start`, or see `raftlog recover --help` if their disks are lost "
+        "for good; 1 more problem"
     )
     detail = str(health.problems[1])
     assert detail.startswith("orders[0], orders[1], orders[2] and 2 more cannot be written")

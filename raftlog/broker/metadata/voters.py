@@ -1,0 +1,72 @@
+"""Which brokers vote on the metadata: those that are least likely to be lost together.
+
+Priorities, each of which decides only what the earlier ones leave open:
+
+1. brokers that are there;
+2. not on nodes that may be taken away;
+3. on different nodes;
+4. spread over zones;
+5. who votes already, above all the leader.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+METADATA_VOTERS_MAX: Final = 5
+"""The metadata group has up to this many voters. All other brokers are learners."""
+
+
+class Site(NamedTuple):
+    """A member of the metadata group, and where it is."""
+
+    member: int
+    is_absent: bool
+    is_transient: bool
+    node_id: str
+    zone: str
+
+
+def choose_voters(voters: Sequence[Site], others: Sequence[Site], leader: int) -> list[int]:
+    """The members that should vote next: more if there are too few, else with one exchanged if that helps.
+
+    Args:
+        voters: who votes now.
+        others: who could, in the order of preference.
+        leader: the member that leads.
+    """
+    chosen, left = list(voters), list(others)
+    while len(chosen) < METADATA_VOTERS_MAX and left:
+        chosen.append(min(_unlike(left, chosen), key=lambda site: _risk([*chosen, site])))
+        left.remove(chosen[-1])
+    if len(chosen) == len(voters):
+        candidates = _unlike(left, chosen)
+        options = [
+            [*(site for site in voters if site is not old), new]
+            for old in sorted(voters, key=lambda site: (site.member == leader, -site.member))
+            for new in candidates
+        ]
+        chosen = min([chosen, *options], key=_risk)
+    return [site.member for site in chosen]
+
+
+def _unlike(others: Sequence[Site], voters: Sequence[Site]) -> list[Site]:
+    """The first of each kind: among a thousand brokers only a few differ in what counts."""
+    nodes, zones = {site.node_id for site in voters}, {site.zone for site in voters}
+    kinds: dict[object, Site] = {}
+    for site in others:
+        node_id, zone = site.node_id in nodes and site.node_id, site.zone in zones and site.zone
+        kinds.setdefault((site.is_absent, site.is_transient, node_id, zone), site)
+    return list(kinds.values())
+
+
+def _risk(voters: Sequence[Site]) -> tuple[int, ...]:
+    nodes, zones = Counter(site.node_id for site in voters), Counter(site.zone for site in voters)
+    return (
+        sum(site.is_absent for site in voters),
+        sum(site.is_transient for site in voters),
+        sum(count * count for count in nodes.values()),
+        sum(count * count for count in zones.values()),
+    )

@@ -1,0 +1,116 @@
+"""Answers the controller, with no more than what has changed: the metadata, and what this broker leads."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from raftlog.broker.hosting.host import CutMakerHost
+from raftlog.broker.hosting.replica_table import ReplicaTable
+from raftlog.errors import RaftlogError
+from raftlog.net.network import Runtime
+from raftlog.net.rpc import BrokerRow
+from raftlog.net.rpc_cluster import ImageRequest, ImageResponse, LedRow, ReportRequest, ReportResponse
+from raftlog.net.server import Reply
+from raftlog.record.frame import Buffer
+
+_ENTRIES_MAX: Final = 2000
+"""To restore a snapshot is quicker than to apply more."""
+_SIZE_BITS: Final = 4
+"""A partition's size is news if one of its so many highest bits has changed: by 6 to 12 percent."""
+
+
+class Host(CutMakerHost, Protocol):
+    """The broker."""
+
+    runtime: Runtime
+
+    @property
+    def replicas(self) -> ReplicaTable: ...
+
+    async def free_bytes(self) -> int: ...
+
+
+class ControllerRequests:
+    """Handlers for the controller's requests.
+
+    Args:
+        broker: the broker that answers.
+        describe: returns what it says of itself.
+    """
+
+    def __init__(self, broker: Host, describe: Callable[[], BrokerRow]) -> None:
+        self._broker = broker
+        self._describe = describe
+        self._free_bytes: int | None = None
+        self._measuring: asyncio.Task[None] | None = None
+        self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
+            ImageRequest: self._get_image,
+            ReportRequest: self._get_report,
+        }
+
+    def _get_image(self, request: ImageRequest, payload: memoryview, reply: Reply) -> None:
+        broker = self._broker
+        replica, image = broker.metadata.replica, broker.image
+        replica.check_leading()
+        node, behind = replica.node, image.applied_index - request.known
+        entries = None
+        if request.term == node.term and 0 < behind <= _ENTRIES_MAX and request.known >= 0:
+            entries = node.entries_in_memory(request.known + 1, image.applied_index + 1)
+        changes: list[Buffer] = []
+        if entries is not None:
+            changes = [entry.frame for entry in entries]
+        elif behind:
+            changes = [image.snapshot()]
+        is_heard, is_up = broker.liveness.is_heard, broker.peers.is_up
+        heard = [
+            each for each in image.brokers if each == broker.broker_id or (is_heard(each) and is_up(each))
+        ]
+        voters = replica.voting_brokers
+        reply.ok(ImageResponse(image.applied_index, heard, voters, node.term, entries is not None), changes)
+
+    def _get_report(self, request: ReportRequest, payload: memoryview, reply: Reply) -> None:
+        broker = self._broker
+        if self._measuring is None or self._measuring.done():
+            self._measuring = broker.spawn(self._measure())
+        own = broker.metadata.replica
+        rows = [
+            LedRow(
+                replica.replica_id,
+                replica.node.conf.voters,
+                replica.log.size_bytes,
+                replica.node.conf.is_joint or bool(replica.node.conf.learners),
+            )
+            for replica in broker.replicas
+            if replica is not own and replica.staged is not None
+        ]
+        digest = _digest(rows)
+        report = ReportResponse(
+            self._describe(),
+            [] if digest == request.known else rows,
+            digest,
+            sum(replica.log.size_bytes for replica in broker.replicas),
+            self._free_bytes,
+            int(broker.runtime.processor_s() * 1000),
+        )
+        reply.ok(report)
+
+    async def _measure(self) -> None:
+        """For the next report: a broker whose disk is busy must not seem to be away."""
+        with suppress(RaftlogError):
+            self._free_bytes = await self._broker.free_bytes()
+
+
+def _digest(rows: list[LedRow]) -> bytes:
+    rough = [(row.replica_id, row.voters, _roughly(row.bytes), row.changes) for row in rows]
+    return hashlib.blake2b(msgspec.msgpack.encode(rough), digest_size=8).digest()
+
+
+def _roughly(size: int) -> int:
+    dropped = max(0, size.bit_length() - _SIZE_BITS)
+    return size >> dropped << dropped

@@ -1,0 +1,102 @@
+"""How many brokers a cluster has if nobody has said it, and on which nodes they run.
+
+Up to 30 nodes each has one. More would mostly be idle, and each node with a broker is one that cannot simply
+go. So a larger Ray cluster is served by 30, and by more once these are busy or full. Brokers never leave
+because they are not needed any more: that takes a drain.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from math import ceil
+from typing import Final, Protocol
+
+USUAL_NODES: Final = 30
+"""So many nodes get brokers before data or load ask for it."""
+BROKERS_MAX: Final = 100
+"""Data and load ask for no more."""
+REPLICAS_EACH: Final = 2000
+BUSY_SHARE: Final = 0.6
+FULL_SHARE: Final = 0.6
+"""What brokers have at most, on average: replicas, work for their core, and data for their disks. The rest
+lets them take over from a third of them."""
+_LASTING_MIN: Final = 3
+_VOTERS: Final = 5
+
+
+class Site(Protocol):
+    """A node that can run brokers."""
+
+    @property
+    def id(self) -> str: ...
+    @property
+    def zone(self) -> str: ...
+    @property
+    def is_transient(self) -> bool:
+        """Whether it may be taken away at any time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """What a broker has to bear."""
+
+    held_bytes: int = 0
+    free_bytes: int | None = None
+    """None: it has not said that yet."""
+    busy: float = 0.0
+    """Share of a core, over a minute."""
+
+
+def usual_brokers(nodes: Collection[Site], brokers_per_node: int) -> int:
+    """How many brokers serve these nodes, however little they have to do. In a large cluster a few on nodes
+    that last are better than many on nodes that do not."""
+    lasting = sum(not node.is_transient for node in nodes)
+    if len(nodes) > USUAL_NODES and lasting >= _LASTING_MIN:
+        return brokers_per_node * min(max(lasting, _VOTERS), USUAL_NODES)
+    return brokers_per_node * min(len(nodes), USUAL_NODES)
+
+
+def needed_brokers(loads: Collection[Load], replicas: int) -> int:
+    """How many brokers the data and the load ask for. Sums decide, so the answer stays the same while new
+    brokers get their share.
+
+    Args:
+        loads: of the brokers that are alive.
+        replicas: of all partitions.
+    """
+    disks = [(load.held_bytes, load.free_bytes) for load in loads if load.free_bytes is not None]
+    held, room = sum(held for held, _ in disks), sum(held + free for held, free in disks)
+    needed = max(
+        replicas / REPLICAS_EACH,
+        sum(load.busy for load in loads) / BUSY_SHARE,
+        held * len(disks) / (room * FULL_SHARE) if room else 0,
+    )
+    return min(ceil(needed), replicas, BROKERS_MAX)
+
+
+def choose_nodes(
+    nodes: Iterable[Site], brokers_on: Mapping[str, int], brokers_per_node: int
+) -> Iterator[str]:
+    """The nodes for further brokers, one after another and without an end: first those with room, of these
+    those that last, then those with the fewest brokers, then those in the zone with the fewest.
+
+    Args:
+        nodes: at least one.
+        brokers_on: node id -> how many it has.
+        brokers_per_node: for so many a node has room.
+    """
+    sites, here = list(nodes), Counter(brokers_on)
+    zones: Counter[str] = Counter()
+    for node in sites:
+        zones[node.zone] += here[node.id]
+
+    def rank(node: Site) -> tuple[int, bool, int, int, str]:
+        return here[node.id] // brokers_per_node, node.is_transient, here[node.id], zones[node.zone], node.id
+
+    while True:
+        best = min(sites, key=rank)
+        here[best.id] += 1
+        zones[best.zone] += 1
+        yield best.id

@@ -1,0 +1,121 @@
+"""What the controller remembers between looks equals what it would find by looking at everything."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+
+import pytest
+
+from raftlog.controller import agenda as agenda_module
+from raftlog.controller.agenda import Agenda
+from raftlog.controller.reconcile import Policy, broker_states, decide, find_work, plan_moves
+from raftlog.state.metadata import MetadataState
+from raftlog.state.metadata_commands import (
+    AddPartitions,
+    AlterPartition,
+    CompletePartition,
+    CreateTopic,
+    DeleteTopic,
+)
+from tests.controller.test_reconcile import TOPIC_ID, drain, image, seen
+
+POLICY = Policy(replace_after_ms=0, brokers=0)
+
+
+def look(agenda, state, running=None, now_ms=0, size=0):
+    """As a controller does. Returns what was observed, and whether a plan was made."""
+    observed = seen(state, running, size=size)
+    agenda.follow(state)
+    hosts = {
+        one: host
+        for topic in state.topics.values()
+        for each in topic.partitions
+        for one, host in each.members
+    }
+    for broker_id in state.brokers:
+        agenda.reported(
+            broker_id, [row for row in observed.led.values() if hosts[row.replica_id] == broker_id]
+        )
+    states = broker_states(state, observed, now_ms, POLICY)
+    is_planned = agenda.needs_plan(state, states, now_ms)
+    if is_planned:
+        agenda.take_plan(plan_moves(state, observed, states), state.copy(), states, now_ms)
+    return observed, is_planned
+
+
+def change_something(state, rng):
+    topic = rng.choice(list(state.topics.values()))
+    index = rng.randrange(len(topic.partitions))
+    partition, holders = topic.partitions[index], rng.sample(range(8), 3)
+    known = {broker_id: replica_id for replica_id, broker_id in partition.members}
+    commands = [
+        CreateTopic(f"t{rng.randrange(4)}", rng.randbytes(16), {}, False, [holders]),
+        AddPartitions(topic.topic_id, len(topic.partitions), [holders]),
+        AlterPartition(0, topic.topic_id, index, [(each, known.get(each, 0)) for each in holders]),
+        CompletePartition(topic.topic_id, index, partition.version),
+        *([DeleteTopic(topic.name, topic.topic_id)] if len(state.topics) > 1 else []),
+    ]
+    state._apply_command(rng.choice(commands))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_it_knows_what_a_look_at_everything_finds(seed):
+    rng, state, agenda = random.Random(seed), image(8, (0, 1, 2)), Agenda()
+    for step in range(60):
+        for _ in range(rng.randrange(4)):
+            change_something(state, rng)
+        if rng.random() < 0.1:
+            state = MetadataState.restore(state.snapshot())
+        observed, _ = look(agenda, state, rng.sample(range(8), rng.choice([8, 8, 6])), step * 10_000)
+        whole = find_work(state, observed, broker_states(state, observed, 0, POLICY))
+        work = agenda.work()
+        assert (work.moves, set(work.unsettled), work.held) == (whole.moves, set(whole.unsettled), whole.held)
+        assert agenda.led() == observed.led
+
+
+def large():
+    return image(10, *(tuple((each + more) % 10 for more in range(3)) for each in range(1000)))
+
+
+def test_a_change_is_all_that_is_looked_at(monkeypatch):
+    state, agenda, looked_at = large(), Agenda(), []
+    look(agenda, state)
+    agenda.work()
+    real = agenda_module.is_in_place
+    monkeypatch.setattr(
+        agenda_module, "is_in_place", lambda *given: looked_at.append(given[0]) or real(*given)
+    )
+    state._apply_command(CompletePartition(TOPIC_ID, 7, 1))
+    assert not look(agenda, state, now_ms=500, size=1 << 30)[1]
+    assert agenda.work().unsettled == []
+    assert looked_at == [state.partition(TOPIC_ID, 7)]
+    assert [look(agenda, state, now_ms=at_ms, size=1 << 30)[1] for at_ms in (1500, 2000, 9000)] == [
+        False,
+        True,
+        False,
+    ]
+
+
+def test_a_plan_is_made_at_once_when_a_broker_goes_and_is_worked_off():
+    state, agenda = large(), Agenda()
+    state.next_replica_id = 100_000
+    look(agenda, state)
+    drain(state, 3)
+    plans = 0
+    for _ in range(20):
+        observed, is_planned = look(agenda, state, now_ms=1)
+        plans += is_planned
+        for action in decide(state, observed, 1, POLICY, agenda.work()):
+            altered = state._apply_command(AlterPartition(0, TOPIC_ID, action.index, list(action.replicas)))
+            state._apply_command(CompletePartition(TOPIC_ID, action.index, altered.version))
+    assert not list(state.replicas_on(3))
+    assert 2 <= plans <= 3, "when it began to drain, and when that plan was carried out"
+
+
+def test_an_observation_does_not_change_afterwards():
+    state, agenda = large(), Agenda()
+    observed, _ = look(agenda, state)
+    before = dataclasses.replace(observed, led=agenda.led())
+    look(agenda, state, range(9))
+    assert before == observed
