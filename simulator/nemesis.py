@@ -19,6 +19,7 @@ from functools import partial
 from typing import Final
 
 from raftlog.broker.coordinators.coordinator_replica import CoordinatorReplica
+from raftlog.broker.metadata.voters import METADATA_VOTERS_MAX
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import (
     DamagedData,
@@ -129,7 +130,7 @@ class Nemesis:
     @property
     def minority(self) -> int:
         """How many brokers may be unavailable while the cluster must make progress."""
-        return (self.profile.brokers - 1) // 2
+        return (min(self.profile.brokers, METADATA_VOTERS_MAX) - 1) // 2
 
     @property
     def spare_brokers(self) -> int:
@@ -210,6 +211,7 @@ class Nemesis:
             }
         if not self.down and not self.isolated and self.may_cut_power(len(self.cluster.brokers)):
             found["blackout"] = self._blackout
+            found["nodes taken"] = self._take_nodes
         if not self.down and not self.isolated:
             found["rest"] = self._clocks.rest
         if self.spare_brokers > 0:
@@ -495,6 +497,16 @@ class Nemesis:
         self.cluster.loop.run_for(0.1)
         for broker_id in self.random.sample(brokers, len(brokers)):
             self.start(broker_id)
+
+    def _take_nodes(self) -> None:
+        """Three brokers of ten lose power at once, as spot nodes go. What has lost its majority waits for
+        them."""
+        brokers = sorted(self.cluster.brokers)
+        taken = self.random.sample(brokers, 3 * len(brokers) // 10)
+        self._wait_for_unsynced(taken)
+        mode = self._random_crash_mode()
+        for broker_id in taken:
+            self._cut_power(broker_id, mode)
 
     def cut_all_power(self) -> None:
         """Cut the power of all brokers, if possible while they write."""

@@ -87,6 +87,7 @@ class SimNetwork:
         self._read_rates: dict[str, float] = {}
         self._listeners: dict[Address, SimListener] = {}
         self._transports: dict[SimTransport, None] = {}
+        self._kept = 0
         self._next_port = FIRST_FREE_PORT
         self._context = Context()  # belongs to no node
         loop.on_kill.append(self._on_kill)
@@ -177,11 +178,15 @@ class SimNetwork:
         return link
 
     def _forget_gone(self) -> None:
+        """Whenever their number has doubled: a large cluster has thousands."""
+        if len(self._transports) < 2 * self._kept:
+            return
         self._transports = {
             transport: None
             for transport in self._transports
             if not (transport.is_gone and transport.peer.is_gone)
         }
+        self._kept = len(self._transports)
 
     def _break(self, transport: SimTransport) -> None:
         for end in (transport, transport.peer):

@@ -26,7 +26,7 @@ from simulator.mutation import Mutation
 from simulator.mutations import PatchFailed, check_applies, shaped
 from simulator.planting import PACKAGES, plant
 from simulator.run import Verdict, run_once
-from simulator.swarm import draw
+from simulator.swarm import draw, is_large
 from simulator.workers import worker_pool
 
 KEPT_SEEDS: Final = Path(__file__).with_name("kept_seeds.json")
@@ -272,4 +272,4 @@ def search_order(bug: Mutation, kept: Mapping[str, int], seeds: int) -> list[int
         each.name for each in mutations.MUTATIONS if (each.faults, each.profile) == (bug.faults, bug.profile)
     ]
     known = [kept[name] for name in (bug.name, *alike) if name in kept]
-    return list(dict.fromkeys([*known, *range(seeds)]))
+    return list(dict.fromkeys([*known, *(seed for seed in range(seeds) if not is_large(seed))]))

@@ -67,6 +67,11 @@ LAST_VOTERS: Final = 0.16
 TOTAL_LOSS: Final = 0.05
 """How many runs begin with other clusters, each of which is lost at once."""
 
+LARGE_EVERY: Final = 25
+LARGE_BROKERS: Final = (12, 30, 8, 100)
+"""Every so many seeds have a cluster of these sizes in turn, in which not all brokers know each other."""
+NODES_TAKEN: Final = {"nodes taken": 3.0}
+
 SEGMENT_BYTES_MIN: Final = 64 << 10
 EXPIRY: Final = {"producer_expiry_ms": 60_000, "transactional_id_expiry_ms": 60_000}
 """Longer than a client is away while the brokers run."""
@@ -141,6 +146,11 @@ class Profile:
     def numbers(self) -> range:
         """Of all faults and steps."""
         return range(self.fault_count + (0 if self.life is None else self.life.steps))
+
+    @property
+    def is_large(self) -> bool:
+        """Whether brokers are in zones, and a third of them on nodes that may be taken away."""
+        return self.brokers >= min(LARGE_BROKERS)
 
     @property
     def has_retention(self) -> bool:
@@ -258,7 +268,33 @@ def draw(seed: int) -> Profile:
         profile = replace(profile, total_loss=True)
     profile = replace(profile, life=draw_life(seed))
     drops = profile.has_retention or archive is not None
-    return replace(profile, large_values=0.4) if drops else profile
+    profile = replace(profile, large_values=0.4) if drops else profile
+    return _enlarged(profile) if is_large(seed) else profile
+
+
+def is_large(seed: int) -> bool:
+    """Whether the seed has a large cluster."""
+    return seed % LARGE_EVERY == LARGE_EVERY - 1
+
+
+def _enlarged(profile: Profile) -> Profile:
+    """Leave out what takes a cluster of its own, or counts on every broker being a voter."""
+    brokers = LARGE_BROKERS[profile.seed // LARGE_EVERY % len(LARGE_BROKERS)]
+    return replace(
+        profile,
+        brokers=brokers,
+        partitions=min(brokers // 2, 12),
+        replication=3,
+        values=60,
+        weights=profile.weights | NODES_TAKEN,
+        config=profile.config.model_copy(update={"heartbeat_ms": 100, "election_timeout_ms": 1000}),
+        policy=replace(profile.policy, brokers=brokers),
+        liveness=False,
+        last_voters=False,
+        work_seconds=0.0,
+        total_loss=False,
+        life=None,
+    )
 
 
 def _with_policy(profile: Profile) -> Profile:

@@ -148,6 +148,9 @@ class Workload:
             cluster.loop.set_clock(broker_name(broker_id), ahead_ms=ahead_ms)
         for broker_id, drift in enumerate(profile.clock_drifts):
             cluster.loop.adjust_clock(broker_name(broker_id), drift=drift)
+        if profile.is_large:
+            cluster.zones = {broker_id: f"zone-{broker_id // 2 % 3}" for broker_id in cluster.disks}
+            cluster.transient = set(range(1, profile.brokers, 3))
         if profile.life is not None:
             self._live(profile.life)
         if profile.total_loss:
