@@ -174,6 +174,8 @@ bench-full: $(BENCH)  ## The same with longer turns and more rounds; failover; n
 	@$(BIN)/python bench/failover.py
 	$(SAY) "bench: nodes come and go"
 	@$(BIN)/python bench/elastic.py
+	$(SAY) "bench: many brokers"
+	@$(BIN)/python bench/brokers.py
 	$(SAY) "bench: Kafka clients"
 	@$(BIN)/python bench/kafka_clients.py
 	$(SAY) "bench: side by side, in full"

@@ -14,6 +14,7 @@ from typing import Any, Final
 from _markdown import markdown, number
 from aims import judge
 from archive_losses import AIMS as LOSS_AIMS
+from brokers import rows_of
 from contenders.listing import KINDS
 from kafka_tables import PARTS as KAFKA_PARTS
 from scale import FIGURES, SOLO
@@ -228,6 +229,14 @@ def failover_table(_results: Results) -> str:
     )
 
 
+def brokers_table(_results: Results) -> str:
+    """Of ``brokers.py``."""
+    found = script("brokers")
+    return (
+        "Not measured." if found is None else markdown(["brokers", *found["sizes"]], rows_of(found["sizes"]))
+    )
+
+
 def elastic_table(_results: Results) -> str:
     """Of ``elastic.py``."""
     found = script("elastic")
@@ -385,6 +394,7 @@ PARTS: Final[dict[str, Callable[[Results], str]]] = {
     "cost": cost_table,
     "data": data_table,
     "disk": disk_table,
+    "brokers": brokers_table,
     "elastic": elastic_table,
     "failover": failover_table,
     **KAFKA_PARTS,
