@@ -23,6 +23,7 @@ from raftlog.names import ADDRESS, ID_LENGTH_MAX, parse_servers, validate_topic_
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.types import TopicPartition
 from raftlog.serde import Deserializer, Serializer, deserializer_of, serializer_of
+from raftlog.telemetry.visible import shown_address
 
 __all__ = [
     "DAY_MS",
@@ -64,6 +65,7 @@ class Settings(BaseModel):
         frozen=True,
         validate_default=False,
         arbitrary_types_allowed=True,
+        hide_input_in_errors=True,  # pydantic's are the causes of ours
         defer_build=True,  # most processes use one or two of these models
     )
 
@@ -89,6 +91,9 @@ class Settings(BaseModel):
         except ValidationError as error:
             raise ConfigError(_explain(type(self), error)) from error
         self._check()
+
+    def __repr_args__(self) -> Iterable[tuple[str | None, Any]]:
+        return [(name, _shown(value)) for name, value in super().__repr_args__()]
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
         """Unpickle. A setting that is newer than the release which pickled this gets its default."""
@@ -181,8 +186,16 @@ def _explain(cls: type[Settings], error: ValidationError) -> str:
     for each in error.errors(include_url=False):
         name = ".".join(str(part) for part in each["loc"])
         message = each["msg"].removeprefix("Value error, ")
-        problems.append(f"{name}={each['input']!r}: {message[:1].lower()}{message[1:]}")
+        field = cls.model_fields.get(name.partition(".")[0])
+        value = "…" if field is not None and not field.repr else repr(_shown(each["input"]))
+        problems.append(f"{name}={value}: {message[:1].lower()}{message[1:]}")
     return f"{cls.__name__}: " + "; ".join(problems)
+
+
+def _shown(value: Any) -> Any:
+    """A setting's value for people. Those that are secret as a whole have ``repr=False``."""
+    is_address = isinstance(value, str) and ("://" in value or ":" in value.rpartition("@")[0])
+    return shown_address(value) if is_address else value
 
 
 def _unlimited(value: Any) -> Any:

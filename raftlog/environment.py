@@ -16,6 +16,7 @@ from typing import Any, Final, Literal, TypeAlias, get_args
 import platformdirs
 
 from raftlog.errors import ConfigError
+from raftlog.telemetry.visible import shown_address
 
 Transport: TypeAlias = Literal["streams", "actor", "auto"]
 LogFormat: TypeAlias = Literal["text", "logfmt", "json"]
@@ -67,7 +68,8 @@ class Environment:
 
     def __post_init__(self) -> None:
         if not isinstance(self.cluster, str) or not re.fullmatch(CLUSTER_PATTERN, self.cluster):
-            raise ConfigError(f"cluster={self.cluster!r}: string should match pattern {CLUSTER_PATTERN!r}")
+            shown = shown_address(self.cluster) if isinstance(self.cluster, str) else self.cluster
+            raise ConfigError(f"cluster={shown!r}: string should match pattern {CLUSTER_PATTERN!r}")
         for name, words in _WORDS.items():
             if (value := getattr(self, name)) not in words:
                 first = ", ".join(map(repr, words[:-1]))

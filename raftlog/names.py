@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from raftlog.errors import ConfigError, InvalidTopic
+from raftlog.telemetry.visible import shown_address
 
 ADDRESS: Final = re.compile(r"(?P<host>\[[0-9a-fA-F:]+\]|[^\s:/{}\[\]]+)(:(?P<port>\d{1,5}))?")
 """A host, with or without a port."""
@@ -47,7 +48,8 @@ def parse_servers(servers: str | Iterable[str]) -> tuple[tuple[str, int], ...]:
     for text in texts:
         match = ADDRESS.fullmatch(text.strip()) if isinstance(text, str) else None
         if match is None or not 0 < int(match["port"] or 0) < 65536:
-            raise ConfigError(f"servers: {text!r} is no address: write host:port,host:port")
+            shown = shown_address(servers if isinstance(servers, str) and "@" in servers else str(text))
+            raise ConfigError(f"servers: {shown!r} is no address: write host:port,host:port")
         found.append((match["host"].strip("[]"), int(match["port"])))
     if not found:
         raise ConfigError("servers: there is no address")

@@ -42,6 +42,7 @@ from raftlog.archive.store_errors import (
 )
 from raftlog.errors import ArchiveUnavailable, ConfigError, RaftlogError
 from raftlog.record.frame import Buffer
+from raftlog.telemetry.visible import shown_address
 
 _KINDS: Final[dict[str, Any]] = {"s3": S3Store, "gs": GCSStore, "az": AzureStore}
 _SILENCE: Final = "30s"
@@ -81,7 +82,8 @@ class ObjectStoreBucket:
         try:
             self._open(_settings(url))
         except (BaseError, ValueError) as error:
-            raise ConfigError(f"archive={url!r}: {explain(self._url, '', error).message}") from error
+            why = explain(self._url, "", error).message
+            raise ConfigError(f"archive={shown_address(url)!r}: {why}") from error
 
     def _open(self, settings: dict[str, Any]) -> None:
         parts = urlsplit(self._url)

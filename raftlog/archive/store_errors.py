@@ -18,6 +18,7 @@ from obstore.exceptions import (
 )
 
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, RaftlogError
+from raftlog.telemetry.visible import shown_error
 
 CONFLICT: Final = 409
 BEHIND_THE_END: Final = 416
@@ -89,6 +90,8 @@ def _reason(error: BaseException) -> str:
     text = _words(error)
     if any(url in text for url in _ROLE_URLS):
         return "there are no credentials: neither in the environment nor as a role of this machine"
-    said = text.partition("\n")[0].partition("<?xml")[0].partition("<Error>")[0].rstrip(" :")[:300]
+    said = shown_error(text.partition("\n")[0].partition("<?xml")[0].partition("<Error>")[0]).rstrip(" :")[
+        :300
+    ]
     answer = _ANSWER.search(text)
     return f"{said}: {answer[1]}: {answer[2][:300]}" if answer else said or type(error).__name__

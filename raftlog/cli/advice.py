@@ -7,6 +7,7 @@ from typing import Final
 
 from raftlog import errors
 from raftlog.errors import RaftlogError
+from raftlog.telemetry.visible import shell_command
 
 _ADVICE: Final[dict[type[RaftlogError], str]] = {
     errors.UnknownTopic: "create it with `raftlog topics create`; `raftlog topics list` shows what exists",
@@ -50,11 +51,10 @@ def for_shell(error: BaseException) -> str:
     text = _in_words_of_shell(error.message)
     hint = error.hint
     if isinstance(error, errors.CorruptBatch) and "next_offset" in error.details:
-        hint = (
-            f"`raftlog consume {error.topic} --partition {error.partition} --from {error.next_offset}` "
-            f"continues "
-            "after them; --skip-unreadable leaves out all such batches"
+        go_on = shell_command(
+            "raftlog consume", error.topic, partition=error.partition, from_=error.next_offset
         )
+        hint = f"{go_on} continues after them; --skip-unreadable leaves out all such batches"
     elif "hint" not in error.details:  # a hint for this one error is also meant for shells
         hint = _ADVICE.get(type(error), hint)
     elif "(--" in hint:  # it names an argument, and its option

@@ -25,6 +25,7 @@ from raftlog.errors import (
     NotRunning,
     RequestTimeout,
 )
+from raftlog.telemetry.visible import shell_command, shown_address
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -99,8 +100,8 @@ def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: Json
     elif url:
         say("only this cluster has:" if only_here else "the other cluster began with all records of this one")
         for each in only_here:
-            read = f"raftlog consume {each.topic} --partition {each.partition} --from {each.start}"
-            say(f"{each.topic}[{each.partition}], offsets {each.start} to {each.end - 1}: `{read}`")
+            read = shell_command("raftlog consume", each.topic, partition=each.partition, from_=each.start)
+            say(f"{each.topic}[{each.partition}], offsets {each.start} to {each.end - 1}: {read}")
     if problems:
         raise typer.Exit(1)
 
@@ -111,7 +112,7 @@ def _find_only_here(url: str, cluster_id: str, topics: Sequence[TopicDescription
     from raftlog.archive.open_bucket import open_bucket
     from raftlog.archive.succession import OnlyHere, read_beginning
 
-    with waiting_for(f"{url} to answer"):
+    with waiting_for(f"{shown_address(url)} to answer"):
         ends = asyncio.run(read_beginning(open_bucket(url), cluster_id))
     found = []
     for topic in topics:

@@ -33,6 +33,7 @@ from raftlog.errors import (
     RecordTooLarge,
     UnknownPartition,
 )
+from raftlog.telemetry.visible import shell_command
 
 if TYPE_CHECKING:
     from raftlog.client.log import Log
@@ -205,10 +206,8 @@ def _check_partitions(log: Log, topic: str, needed: int) -> None:
 
 
 def _more_partitions(topic: str, count: str) -> str:
-    return (
-        "--by-key chooses partitions by key instead, "
-        f"`raftlog topics alter {topic} --partitions {count}` gives the topic more"
-    )
+    alter = shell_command("raftlog topics alter", topic, partitions=count)
+    return f"--by-key chooses partitions by key instead, {alter} gives the topic more"
 
 
 def _stopped(error: RaftlogError, number: int, written: int) -> RaftlogError:

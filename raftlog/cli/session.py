@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, TextIO
 import typer
 
 from raftlog.errors import ConfigError, RaftlogError
-from raftlog.telemetry.visible import visible
+from raftlog.telemetry.visible import shown_address, visible
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -97,7 +97,8 @@ def _attach() -> None:
     servers = Environment.read().servers
     if servers:
         # otherwise it would start or stop brokers of another cluster, on the Ray that runs here
-        raise ConfigError(f"this command works in the Ray cluster only, and not with --servers {servers}")
+        shown = shown_address(servers)
+        raise ConfigError(f"this command works in the Ray cluster only, and not with --servers {shown}")
     _attach_quietly()
     signal.signal(signal.SIGTERM, _terminate)  # Ray's handler prints the stacks of all threads
 

@@ -21,7 +21,7 @@ from raftlog.cli.session import (
 )
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError
-from raftlog.telemetry.visible import shell_word
+from raftlog.telemetry.visible import shell_command
 
 app = typer.Typer(
     help="List, add and remove users who log in with a password, and change their passwords.",
@@ -99,7 +99,8 @@ def remove(
     console().print(f"user {user} is removed", markup=False)
     left = sum(acl.principal == f"User:{user}" for acl in found.acls)
     if left:
-        say(f"{left} ACLs still name it: `raftlog acls remove {shell_word(user)}` removes them")
+        remove = shell_command("raftlog acls remove", user, cluster=None if cluster == "default" else cluster)
+        say(f"{left} ACLs still name it: {remove} removes them")
 
 
 def _password(user: str, rest: list[str]) -> str:

@@ -16,7 +16,7 @@ class TaskQueueConfig(Settings):
 
     cluster: str | None = None
     """The raftlog cluster's name. None: the environment variable RAFTLOG_CLUSTER, or "default"."""
-    login: dict[str, Any] = Field(default={})
+    login: dict[str, Any] = Field(default={}, repr=False)
     """Further arguments of ``raftlog.connect``, such as ``servers``, ``user`` and ``password``."""
     partitions: Annotated[int, Field(ge=1)] = 8
     """Of the queue's topic, if that does not exist yet. More of them share the work of more brokers; the

@@ -23,6 +23,7 @@ from raftlog.archive.volumes import VOLUMES, parse_volume_name
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog
 from raftlog.errors import ArchiveInUse, ArchiveRefused, ArchiveUnavailable, ConfigError, NeedsUpgrade
 from raftlog.state.metadata_commands import MoveArchive
+from raftlog.telemetry.visible import shell_word
 
 
 class Claim(NamedTuple):
@@ -69,7 +70,7 @@ class ArchiveClaim:
         if named and self._open_folder(named).url != bucket.url:
             raise ConfigError(
                 f"the cluster has its archive in {had}, and not in {named}",
-                hint=f"move_archive={named!r} (--move-archive {named}) goes on there",
+                hint=f"move_archive={named!r} (--move-archive {shell_word(named)}) goes on there",
             )
         try:
             # Cuts below a mount point would have lower numbers than those that are there once it is mounted.

@@ -27,7 +27,7 @@ from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.leaderless import CAUSE, RECOVER, consent, lost_power
 from raftlog.client.cluster.process_client import Connects
 from raftlog.errors import RaftlogError
-from raftlog.telemetry.visible import shell_word, visible
+from raftlog.telemetry.visible import shell_command, visible
 
 LAG_MAX: Final = 100_000
 """A consumer group that is more records behind, all partitions together, is a problem."""
@@ -100,18 +100,18 @@ def judge(
     every = [*topics, *cluster.internal]
     found = [
         *_metadata(cluster),
-        *_powerless(topics),
+        *_powerless(topics, cluster.name),
         *_damaged(cluster, every),
         *_unwritable(cluster, every),
         *_disks(cluster, every),
-        *_missing(every),
+        *_missing(every, cluster.name),
         *_lost(cluster),
         *_drains(cluster, topics),
         *_behind(every),
         *certificates(cluster),
         *archive_problems(cluster),
-        *_lags(groups, lag_max),
-        *_queues(queues),
+        *_lags(groups, lag_max, cluster.name),
+        *_queues(queues, cluster.name),
     ]
     found.sort(key=lambda problem: problem.severity != "failing")
     return Health(found, _summary(found, cluster, every)) if found else Health(found)
@@ -191,7 +191,7 @@ def _waits_for_consent(partition: PartitionDescription) -> bool:
     return partition.leader is None and lost_power(partition.replicas, partition.faults)
 
 
-def _powerless(topics: Sequence[TopicDescription]) -> Iterator[Problem]:
+def _powerless(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Problem]:
     """Partitions that will have no leader until somebody accepts that records may be lost."""
     stuck = {
         f"{topic.name}[{each.index}]": topic
@@ -208,7 +208,8 @@ def _powerless(topics: Sequence[TopicDescription]) -> Iterator[Problem]:
         "power",
         "failing",
         f"{_listed(stuck)} cannot be written or read: {CAUSE}",
-        f"{consent(asked[0])} lets {'it' if len(stuck) == 1 else 'them'} go on with what is left"
+        f"{consent(asked[0], _named(cluster))} lets "
+        f"{'it' if len(stuck) == 1 else 'them'} go on with what is left"
         + (f"; the same for {_listed(asked[1:])}" if asked[1:] else "")
         if asked
         else "wait half a minute; then they go on with what is left, as their topics allow",
@@ -237,7 +238,7 @@ def _damaged(cluster: ClusterDescription, topics: Sequence[TopicDescription]) ->
                 )
 
 
-def _missing(topics: Sequence[TopicDescription]) -> Iterator[Problem]:
+def _missing(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Problem]:
     """Records that no replica has any more, unless the topic accepts losses."""
     for topic in topics:
         for each in topic.partitions:
@@ -245,13 +246,16 @@ def _missing(topics: Sequence[TopicDescription]) -> Iterator[Problem]:
                 ranges = [
                     f"{first} to {end - 1}" if end - first > 1 else f"{first}" for first, end in each.missing
                 ]
+                skip = shell_command(
+                    "raftlog consume", topic.name, skip_unreadable=True, cluster=_named(cluster)
+                )
                 yield Problem(
                     "missing",
                     "attention",
                     f"{topic.name}[{each.index}] has lost the records at offset {_listed(ranges)}, and "
                     "no other replica has them",
-                    f"`raftlog consume {topic.name} --skip-unreadable` reads the others, and "
-                    f"{consent(topic.name)} lets all consumers go on behind them",
+                    f"{skip} reads the others, and "
+                    f"{consent(topic.name, _named(cluster))} lets all consumers go on behind them",
                 )
 
 
@@ -422,13 +426,13 @@ def _drains(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> 
         if staying <= set(each.replicas)
     }
     if stuck:
-        ids = " ".join(map(str, sorted(stuck)))
+        undo = shell_command("raftlog drain", *sorted(stuck), undo=True, cluster=_named(cluster.name))
         yield Problem(
             "drain",
             "attention",
             f"{_brokers(sorted(stuck))} cannot be emptied, because no other broker is left to take the "
             "replicas",
-            f"add a node, or cancel the drain with `raftlog drain {ids} --undo`",
+            f"add a node, or cancel the drain with {undo}",
         )
 
 
@@ -449,12 +453,13 @@ def _behind(topics: Sequence[TopicDescription]) -> Iterator[Problem]:
         )
 
 
-def _lags(groups: Iterable[GroupDescription], lag_max: int) -> Iterator[Problem]:
+def _lags(groups: Iterable[GroupDescription], lag_max: int, cluster: str) -> Iterator[Problem]:
     far = [group for group in groups if group.lag > lag_max]
     if not far:
         return
     worst = max(far, key=lambda group: group.lag)
-    name, look = visible(worst.name), f"`raftlog groups describe {shell_word(worst.name)}`"
+    name = visible(worst.name)
+    look = shell_command("raftlog groups describe", worst.name, cluster=_named(cluster))
     what = f"group {name} is {worst.lag:,} records behind"
     if len(far) > 1:
         what = f"{len(far)} groups are more than {lag_max:,} records behind, {name} by {worst.lag:,}"
@@ -470,11 +475,11 @@ def _lags(groups: Iterable[GroupDescription], lag_max: int) -> Iterator[Problem]
     yield Problem("lag", "attention", what, do)
 
 
-def _queues(queues: Iterable[QueueDescription]) -> Iterator[Problem]:
+def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Iterator[Problem]:
     """Queues whose tasks nobody does, and those with too many gaps."""
     for each in queues:
         name = f"{visible(each.topic)} of group {visible(each.group)}"
-        look = f"`raftlog queues describe {shell_word(each.topic)}`"
+        look = shell_command("raftlog queues describe", each.topic, group=each.group, cluster=_named(cluster))
         if each.is_full:
             yield Problem(
                 "queue",
@@ -483,15 +488,23 @@ def _queues(queues: Iterable[QueueDescription]) -> Iterator[Problem]:
                 f"see what becomes of the oldest tasks: {look}",
             )
         elif each.waiting and not each.workers and each.idle_s >= IDLE_S_MAX:
+            delete = shell_command(
+                "raftlog queues delete", each.topic, group=each.group, cluster=_named(cluster)
+            )
             yield Problem(
                 "queue",
                 "attention",
                 f"queue {name} has {_count(each.waiting, 'task')} and no workers, and retention spares them",
-                f"start workers, or `raftlog queues delete {shell_word(each.topic)}` if nobody needs them",
+                f"start workers, or {delete} if nobody needs them",
             )
 
 
 # -- words ---------------------------------------------------------------------------------------------------
+
+
+def _named(cluster: str) -> str | None:
+    """What ``--cluster`` has to be, or a command would change another cluster."""
+    return None if cluster == "default" else cluster
 
 
 def _bring_back(cluster: ClusterDescription, holders: Sequence[int]) -> str:

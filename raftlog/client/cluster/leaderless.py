@@ -18,6 +18,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import AMNESIAC, BrokerStatusRequest, BrokerStatusResponse
+from raftlog.telemetry.visible import shell_command
 
 log = logging.getLogger("raftlog.client")
 
@@ -59,9 +60,11 @@ def _without_voters(statuses: Sequence[BrokerStatusResponse]) -> str:
     )
 
 
-def consent(topic: str) -> str:
+def consent(topic: str, cluster: str | None = None) -> str:
     """The command that lets the partitions of a topic continue without them."""
-    return f"`raftlog topics alter {topic} --config unclean_leader_election=true`"
+    return shell_command(
+        "raftlog topics alter", topic, config="unclean_leader_election=true", cluster=cluster
+    )
 
 
 class Leaderless:

@@ -7,16 +7,26 @@ import { escaped } from "./format.js";
 export const state = (name) => h("span", { class: "state", "data-state": name }, name.replaceAll("_", " "));
 
 /** Quotes an argument of a shell command if it needs that. A terminal may obey what is pasted into it. */
-export function quoted(text) {
-  if (/^[\w@%+=:,./-]+$/.test(text)) return text;
+function quoted(text) {
+  if (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(text)) return text;
   if (escaped(text) === text) return `'${text.replaceAll("'", "'\\''")}'`;
   return `$'${escaped(text.replace(/[\\']/g, "\\$&"))}'`;
 }
 
-/** Shows a shell command with a button that copies it. It names the cluster, unless that is the default one. */
-export function command(...words) {
+/**
+ * A shell command in which every value is one word, and never an option.
+ * fixed: its first words. values: its arguments. options: [name, value] each.
+ */
+export function commandLine(fixed, values = [], options = []) {
+  const [given, named] = [values.map(String), options.flat().map(String)];
+  const words = given.some((each) => each.startsWith("-")) ? [...named, "--", ...given] : [...given, ...named];
+  return [fixed, ...words.map(quoted)].join(" ");
+}
+
+/** Shows a `commandLine` with a button that copies it. It names the cluster, unless that is the default one. */
+export function command(fixed, values, options) {
   const cluster = document.getElementById("cluster").textContent;
-  const text = [...(["", "default"].includes(cluster) ? [] : [`RAFTLOG_CLUSTER=${quoted(cluster)}`]), ...words].join(" ");
+  const text = (["", "default"].includes(cluster) ? "" : `RAFTLOG_CLUSTER=${quoted(cluster)} `) + commandLine(fixed, values, options);
   const copy = async (event) => {
     const button = event.currentTarget;
     await navigator.clipboard.writeText(text);

@@ -10,6 +10,7 @@ from time import monotonic, sleep
 from typing import Final, TypeVar
 
 from raftlog.errors import RaftlogError
+from raftlog.telemetry.visible import shown_error
 
 T = TypeVar("T")
 
@@ -25,7 +26,7 @@ TELL_AFTER_S: Final = 3.0
 
 
 class GaveUp(Exception):
-    """The time is over. The last error is the cause."""
+    """The time is over. The last error is the cause, unless it names a URL with a login or parameters."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,10 +61,12 @@ class Attempts:
                 if isinstance(error, RaftlogError) and not error.retriable:
                     raise
                 past = self.clock() - began
+                said = f"{type(error).__name__}: {shown_error(error)}"
                 if past + pause > seconds:
-                    raise GaveUp(f"{type(error).__name__}: {error}") from error
+                    is_hidden = shown_error(error) != str(error)  # a traceback would show it
+                    raise GaveUp(said) from (None if is_hidden else error)
                 level = logging.WARNING if past >= TELL_AFTER_S else logging.INFO
-                logger.log(level, "cannot %s yet, trying again: %s: %s", what, type(error).__name__, error)
+                logger.log(level, "cannot %s yet, trying again: %s", what, said)
             self.pause(pause * uniform(0.75, 1.25))
             pause = min(2 * pause, PAUSE_MAX_S)
 

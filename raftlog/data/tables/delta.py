@@ -23,6 +23,7 @@ from raftlog.data.tables.attempts import ATTEMPTS, COMMIT_TIMEOUT_S, LOAD_TIMEOU
 from raftlog.data.tables.fitting import additional_fields
 from raftlog.data.tables.positions import Place, Positions, Step
 from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, TransactionAborted
+from raftlog.telemetry.visible import has_password, shown_address, shown_error
 
 try:
     from deltalake import CommitProperties, DeltaTable, Schema, Transaction
@@ -82,12 +83,16 @@ class DeltaLog:
     def __init__(
         self, uri: str, storage_options: Mapping[str, str] | None = None, attempts: Attempts = ATTEMPTS
     ) -> None:
+        if has_password(uri):
+            raise ConfigError(
+                f"table {shown_address(uri)}: credentials belong in storage_options, not in the URL"
+            )
         self.uri = uri if "://" in uri else str(Path(uri).absolute())
         self.storage_options = dict(storage_options or {})
         self._attempts = attempts
 
     def __str__(self) -> str:
-        return f"table {self.uri}"
+        return f"table {shown_address(self.uri)}"
 
     def load(self) -> DeltaTable:
         """The table as it is now.
@@ -167,7 +172,7 @@ class DeltaLog:
                 )
             except CommitFailedError as error:
                 if self._load().version() < tried[-1]:
-                    raise ConfigError(f"{self} takes no such commit: {error}") from error
+                    raise ConfigError(f"{self} takes no such commit: {shown_error(error)}") from error
                 raise  # somebody was first
             except Exception as error:
                 in_doubt = in_doubt or not isinstance(error, _REFUSALS)

@@ -74,7 +74,7 @@ class ParquetFolder:
         self._bucket = open_bucket(self.url, "folder", private=False)
 
     def __str__(self) -> str:
-        return f"folder {self.url}"
+        return f"folder {self._bucket.url}"
 
     def positions(self, step: Step) -> Positions:
         """How far the folder is with a pipeline.

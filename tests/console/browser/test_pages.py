@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -30,6 +29,7 @@ from raftlog.console.server import Console
 from raftlog.telemetry.visible import visible
 from raftlog.testing import LocalCluster
 from tests.console.browser.pages import Pages
+from tests.telemetry.test_addresses_and_commands import split_by_bash
 
 ASK_STATUS = """
 const told = arguments[0];
@@ -204,12 +204,6 @@ def test_markup_in_a_record_is_text(cluster: LocalCluster, pages: Pages, console
     assert not pages.driver.find_elements("css selector", "main img, main script, main b")
 
 
-def split_by_bash(words: str) -> list[str]:
-    """The arguments that bash makes of this."""
-    command = ["bash", "-c", f"printf '%s\\0' {words}"]
-    return subprocess.check_output(command, env={"LC_ALL": "C.UTF-8"}).decode().split("\0")[:-1]
-
-
 @pytest.mark.slow
 def test_a_name_is_text_and_one_word_of_a_command(
     cluster: LocalCluster, pages: Pages, console: Console
@@ -222,11 +216,21 @@ def test_a_name_is_text_and_one_word_of_a_command(
     pages.open(console, "/groups", visible(names[0]))
     assert {visible(name, lines=True) for name in names} <= set(pages.texts("a.name"))
     script = """const [names, done] = arguments;
-        import("/static/controls.js").then(({ quoted }) => done(names.map(quoted)));"""
+        import("/static/controls.js").then(({ commandLine }) => done(commandLine("", names)));"""
     words = pages.driver.execute_async_script(script, names)
-    assert visible("".join(words)) == "".join(words)
-    assert split_by_bash(" ".join(words)) == names
+    assert visible(words) == words
+    assert split_by_bash(words) == names
     assert not pages.errors()
+
+
+@pytest.mark.slow
+def test_a_link_puts_no_words_into_a_command(cluster: LocalCluster, pages: Pages, console: Console) -> None:
+    cluster.log.create_topic("-linked")
+    pages.open(console, "/records?topic=-linked&from=live&partitions=0;echo%20x&key=--yes", "raftlog consume")
+    (shown,) = pages.texts(".command code")
+    words = split_by_bash(shown)
+    assert words[words.index("--json") + 1 :] == ["-p", "0;echo x", "--key", "--yes", "--", "-linked"]
+    pages.errors()  # those are no partitions
 
 
 @pytest.mark.slow

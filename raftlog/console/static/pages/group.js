@@ -1,7 +1,7 @@
 // One group: its members, how far it is behind in each partition, and the reset of its offsets.
 
 import { chart, spark } from "../chart.js";
-import { command, dialog, quoted, state } from "../controls.js";
+import { command, dialog, state } from "../controls.js";
 import { h, update } from "../dom.js";
 import { amount, count, counted, duration, rate } from "../format.js";
 import { List, table } from "../table.js";
@@ -146,7 +146,7 @@ function openReset(view, name, group) {
       h("div", { class: "preview", "aria-live": "polite" }, seen ? preview(seen) : !problem && h("p", { class: "muted" }, "Looking up the offsets…")),
       group.members.length > 0 && h("p", { class: "note" }, "The group has members. Stop them first: while they run, only they can commit offsets."),
       !view.mayWrite && h("p", { class: "note" }, "This console only reads. `raftlog console --write` can do it, or this command:"),
-      command("raftlog groups reset", quoted(name), wish.topic, "--to", ...shell(wish)),
+      command("raftlog groups reset", [name, wish.topic], shell(wish)),
       h(
         "form",
         { method: "dialog" },
@@ -167,7 +167,7 @@ const where = ({ to, time, partition, offset }) =>
   to === "time" ? { ms: new Date(time).getTime() } : to === "offset" ? { partition, offset } : {};
 
 const shell = ({ to, time, partition, offset }) =>
-  to === "time" ? [`@${new Date(time).getTime()}`] : to === "offset" ? [offset, "--partition", partition] : [to];
+  to === "time" ? [["--to", `@${new Date(time).getTime()}`]] : to === "offset" ? [["--to", offset], ["--partition", partition]] : [["--to", to]];
 
 function preview({ rows, skips, repeats }) {
   const says = [skips && `skips ${counted(skips, "record")}`, repeats && `reads ${counted(repeats, "record")} again`].filter(Boolean).join(" and ");

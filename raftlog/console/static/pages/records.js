@@ -2,7 +2,7 @@
 
 import { download, lines } from "../api.js";
 import { markerOf } from "../content.js";
-import { command, quoted } from "../controls.js";
+import { command } from "../controls.js";
 import { h, update } from "../dom.js";
 import { count, counted } from "../format.js";
 import { heads, keyWidth, recordRow } from "../record.js";
@@ -242,7 +242,7 @@ class Page {
   /** Shows records as they come. */
   async follow(query) {
     update(this.status, h("strong", { class: "live" }, "Live"), " Waiting for new records");
-    update(this.shell, command("raftlog consume --from end --follow --json", ...this.filters(), this.name));
+    update(this.shell, command("raftlog consume --from end --follow --json", [this.name], this.filters()));
     const mine = this.searches;
     let seen = 0;
     await this.read({ ...query, follow: 1 }, (line) => {
@@ -275,22 +275,22 @@ class Page {
   filters() {
     const { key, search, partitions } = this.wish;
     return [
-      ...(this.wish.from === "live" && partitions ? partitions.split(",").map((each) => `-p ${each.trim()}`) : []),
-      key && `--key=${quoted(key)}`,
-      search && `--search=${quoted(search)}`,
+      ...(this.wish.from === "live" && partitions ? partitions.split(",").map((each) => ["-p", each.trim()]) : []),
+      key && ["--key", key],
+      search && ["--search", search],
     ].filter(Boolean);
   }
 
   /** The command that prints the records that are shown. */
   showCommand() {
     if (!this.ranges.size) return update(this.shell);
-    const places = [...this.ranges].sort(([one], [other]) => one - other).map(([partition, range]) => `-p ${placeOf(partition, ...range)}`);
-    return update(this.shell, command("raftlog consume --json", ...places, ...this.filters(), this.name));
+    const places = [...this.ranges].sort(([one], [other]) => one - other).map(([partition, range]) => ["-p", placeOf(partition, ...range)]);
+    return update(this.shell, command("raftlog consume --json", [this.name], [...places, ...this.filters()]));
   }
 
   /** The command that prints one record. */
   commandFor(row) {
-    return command("raftlog consume --json", `-p ${placeOf(row.partition, row.offset, row.offset)}`, this.name);
+    return command("raftlog consume --json", [this.name], [["-p", placeOf(row.partition, row.offset, row.offset)]]);
   }
 
   /** Searches only the records with this key. */

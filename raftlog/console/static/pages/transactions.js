@@ -1,6 +1,6 @@
 // Transactions: what is open and since when. An open transaction holds up the readers of committed records.
 
-import { command, confirm, quoted, state } from "../controls.js";
+import { command, confirm, state } from "../controls.js";
 import { h } from "../dom.js";
 import { count, counted, duration, time } from "../format.js";
 import { List, table } from "../table.js";
@@ -34,7 +34,7 @@ const columns = (view, refresh) => [
   { name: "start", label: "Open for", right: true, sorts: true, cell: (each) => since(each.start) },
   { name: "timeout_s", label: "Aborted after", right: true, wide: true, sorts: true, cell: (each) => duration(each.timeout_s) },
   { label: "Writes to", wide: true, cell: (each) => some([...each.partitions, ...each.groups.map((group) => `group ${group}`)]) },
-  { label: "", right: true, cell: (each) => each.is_open && abortButton(view, refresh, each.id, { id: each.id }, ["raftlog transactions abort", quoted(each.id)]) },
+  { label: "", right: true, cell: (each) => each.is_open && abortButton(view, refresh, each.id, { id: each.id }, [[each.id]]) },
 ];
 
 const some = (names) => names.slice(0, 4).join(", ") + (names.length > 4 ? ` and ${names.length - 4} more` : "") || "–";
@@ -45,7 +45,7 @@ function abortButton(view, refresh, what, wish, shell) {
       title: `Abort ${what}?`,
       text: view.mayWrite
         ? "Readers of committed records will not see what the transaction has written, and its producer gets TransactionAborted."
-        : ["This console only reads. `raftlog console --write` can abort it, or this command:", command(...shell)],
+        : ["This console only reads. `raftlog console --write` can abort it, or this command:", command("raftlog transactions abort", ...shell)],
       does: view.mayWrite && "Abort the transaction",
       act: async () => {
         await view.post("transactions/abort", wish);
@@ -82,9 +82,9 @@ function openTopic(view, topic) {
 }
 
 function abortOf(topic, { id, partition, producer_id, epoch }) {
-  if (id !== null) return [{ id }, ["raftlog transactions abort", quoted(id)]];
+  if (id !== null) return [{ id }, [[id]]];
   return [
     { topic, partition, producer_id, epoch },
-    ["raftlog transactions abort", `--topic ${topic} --partition ${partition} --producer-id ${producer_id} --epoch ${epoch}`],
+    [[], [["--topic", topic], ["--partition", partition], ["--producer-id", producer_id], ["--epoch", epoch]]],
   ];
 }
