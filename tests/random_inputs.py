@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from hypothesis import settings
-from hypothesis.strategies import DataObject
+from hypothesis import strategies as st
 
 MORE: Final = int(os.environ.get("INPUTS", "0"))
 """So many more inputs for each parser, see :func:`recombined`."""
@@ -52,7 +52,7 @@ def recombined(test: Any, count: int) -> Iterator[None]:
         yield
     finally:
         test.hypothesis.inner_test = inner
-    if any(isinstance(value, DataObject) for value in drawn[0].values()):
+    if any(isinstance(value, st.DataObject) for value in drawn[0].values()):
         return  # it draws while it runs
     known = {name: [arguments[name] for arguments in drawn] for name in drawn[0]}
     source = random.Random()
@@ -86,3 +86,26 @@ def _made_of(values: list[Any], source: random.Random) -> Any:
         at = source.randrange(len(spliced))
         return spliced[:at] + source.randbytes(1) + spliced[at + 1 :]
     return spliced
+
+
+_TRICKY: Final = (
+    *(bytes([each]) for each in (0, 1, 2, 0x7F, 0x80, 0xFF)),
+    b"",
+    b"\xfe\xff\xff\xff\x07",
+    b"\xfe" + 8 * b"\xff" + b"\x01",
+    11 * b"\xff",
+)
+"""As numbers of variable length these are small, negative, huge, or too long."""
+damages: Final = st.lists(
+    st.tuples(st.integers(0, 999), st.integers(0, 3), st.sampled_from(_TRICKY) | st.binary(max_size=3)),
+    max_size=3,
+)
+"""For :func:`damaged`: where, how many bytes go, and what comes."""
+
+
+def damaged(sound: bytes, changes: list[tuple[int, int, bytes]]) -> bytes:
+    """Bytes that are nearly right get further in a parser than random ones."""
+    for place, count, instead in changes:
+        at = place % (len(sound) + 1)
+        sound = sound[:at] + instead + sound[at + count :]
+    return sound

@@ -8,7 +8,7 @@ For JSON, ``fields.py`` describes an object's fields. pyarrow parses all values 
 ``json_schema.py`` has both, and ``json_writing.py`` is the way back. ``models.py`` reads pydantic models.
 
 ``registry.py`` asks a registry, ``framing.py`` tells which of its schemas a value names, and
-``avro_schema.py`` reads and writes Avro.
+``avro_schema.py`` reads and writes Avro, within ``avro_limits.py``.
 
 Nothing here needs Ray: ``raftlog.data`` reads and writes topics with it. Begin with ``json_schema.py``.
 """

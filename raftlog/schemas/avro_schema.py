@@ -1,27 +1,33 @@
 """Values of Avro as columns, and columns as values of Avro.
 
 A value has no mark where it ends, and polars reads files, in which values follow each other. So each value
-gets its number behind it (:class:`_Fast`): if a value is longer or shorter than its schema says, the numbers
-tell, and row i is always value i. What polars does not read, fastavro reads one by one.
+gets a number behind it that no writer can know (:class:`_Fast`): if a value is longer or shorter than its
+schema says, the numbers tell, and row i is always value i. What polars does not read, fastavro reads one by
+one.
+
+A value also chooses its schema, among all of the registry. Whatever that is, it costs only this value's row.
 """
 
 from __future__ import annotations
 
 import json
+import secrets
+from contextlib import suppress
 from functools import lru_cache, partial
 from io import BytesIO
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import pyarrow.compute as pc
 
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.arrow import np, pa
 from raftlog.record.layout import varint
+from raftlog.schemas.avro_limits import Limits, check_size
 from raftlog.schemas.avro_types import Avro, column_of, with_own_names
 from raftlog.schemas.avro_writing import avro_of
 from raftlog.schemas.framing import by_schema
 from raftlog.schemas.json_rows import struct_array
-from raftlog.schemas.registry import Registered, Registry, UnknownSchema
+from raftlog.schemas.registry import Registered, Registry
 from raftlog.schemas.searching import mark_refused
 from raftlog.schemas.value_schema import Decoded, ValueSchema, take_rows
 
@@ -49,12 +55,14 @@ class AvroSchema(ValueSchema):
     Args:
         registry: where the schemas of values are.
         reader: what the columns are. Values of other schemas are converted to it, as Avro says.
+        subject: of which that is a version.
     """
 
     reads_headers = True
 
-    def __init__(self, registry: Registry, reader: Registered) -> None:
+    def __init__(self, registry: Registry, reader: Registered, subject: str) -> None:
         self._registry = registry
+        self._subject = subject
         self._reader = reader
         self._parsed = _parsed(reader)
         whole = _written_out(reader)
@@ -67,35 +75,37 @@ class AvroSchema(ValueSchema):
         )
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return AvroSchema, (self._registry, self._reader)
+        return AvroSchema, (self._registry, self._reader, self._subject)
 
     def decode(self, values: pa.BinaryArray, headers: pa.ListArray | None = None) -> Decoded:
         """See :meth:`ValueSchema.decode`."""
-        parts: list[pa.StructArray] = []
+        if not len(values):
+            return Decoded(pa.nulls(0, self.kind), {})
+        framed = by_schema(values, headers)
+        keys = [key for key in framed.rows if key is not None]
+        writers = self._registry.connection().named(keys, self._subject)
+        parts = [pa.nulls(1, self.kind)]
         places = np.zeros(len(values), np.int64)
         reasons: dict[int, str] = {}
-        connection = self._registry.connection()
-        done = 0
-        for name, rows, bodies in by_schema(values, headers) if len(values) else ():
+        done = 1
+        for key, rows in framed.rows.items():
+            writer = "it does not begin with the id of a schema" if key is None else writers[key]
+            reading = writer if isinstance(writer, str) else _reading(writer, self._reader)
+            if isinstance(reading, str):
+                reasons |= dict.fromkeys(rows.tolist(), reading)
+                continue
+            if len(rows) == len(values):
+                return self._decode_alike(framed.bodies, reading)
+            columns, why = self._decode_alike(take_rows(framed.bodies, rows), reading)
+            parts.append(columns)
             places[rows] = done + np.arange(len(rows))
             done += len(rows)
-            try:
-                writer = connection.named(name)
-            except UnknownSchema as error:
-                parts.append(pa.nulls(len(rows), self.kind))
-                reasons |= dict.fromkeys(rows.tolist(), error.message)
-                continue
-            columns, why = self._decode_alike(bodies, writer)
-            parts.append(columns)
             reasons |= {int(rows[number]): reason for number, reason in why.items()}
-        if len(parts) == 1:
-            return Decoded(parts[0], reasons)
-        whole = pa.concat_arrays(parts) if parts else pa.nulls(0, self.kind)
-        return Decoded(take_rows(whole, places), reasons)
+        return Decoded(take_rows(pa.concat_arrays(parts), places), reasons)
 
-    def _decode_alike(self, bodies: pa.BinaryArray, writer: Registered) -> Decoded:
+    def _decode_alike(self, bodies: pa.BinaryArray, writer: _Reading) -> Decoded:
         """Decode values that have been written with the same schema."""
-        fast = _fast(writer, self._reader)
+        fast = writer.fast
         refused = np.ones(len(bodies), bool)
         parts = []
         if fast is not None:
@@ -113,20 +123,21 @@ class AvroSchema(ValueSchema):
             take_rows(pa.concat_arrays(parts), places), {int(rows[row]): why for row, why in reasons.items()}
         )
 
-    def _one_by_one(self, bodies: pa.BinaryArray, writer: Registered) -> Decoded:
-        written, plain = _parsed(writer), self._column.plain
+    def _one_by_one(self, bodies: pa.BinaryArray, writer: _Reading) -> Decoded:
+        written, plain = writer.parsed, self._column.plain
         found: list[dict[str, Any] | None] = []
         reasons: dict[int, str] = {}
         for row, body in enumerate(bodies.to_pylist()):
             data = BytesIO(body)
             try:
+                writer.limits.check(body)
                 value: Any = fastavro.schemaless_reader(data, written, self._parsed)
                 if data.tell() < len(body):
                     raise ValueError(f"{len(body) - data.tell()} bytes are left over")
                 found.append(value if plain is None else plain(value))
             except Exception as error:  # noqa: BLE001  # of any kind, according to where the bytes are wrong
                 found.append(None)
-                reasons[row] = f"not Avro of schema {writer.id}: {error or type(error).__name__}"
+                reasons[row] = f"not Avro of schema {writer.id}: {str(error) or type(error).__name__:.300}"
         columns, too_large = struct_array(found, self.kind)
         return Decoded(columns, reasons | too_large)
 
@@ -192,7 +203,7 @@ class _Fast:
 
     def _attempt(self, bodies: pa.BinaryArray, start: int, end: int) -> pa.StructArray | None:
         count, large = end - start, pa.large_binary()
-        numbers = np.arange(count, dtype="<i8")
+        numbers = np.arange(count, dtype=np.uint64) + np.uint64(secrets.randbits(64))
         marks = pa.Array.from_buffers(pa.binary(_NUMBER_BYTES), count, [None, pa.py_buffer(numbers)])
         some = bodies.slice(start, count).cast(large)
         joined = pc.binary_join_element_wise(some, marks.cast(large), pa.scalar(b"", large))
@@ -301,13 +312,30 @@ def _array(column: pa.ChunkedArray) -> pa.Array:
     return made if isinstance(made, pa.Array) else pa.concat_arrays(made.chunks)
 
 
+class _Reading(NamedTuple):
+    """How values of one schema are read."""
+
+    id: int | None
+    parsed: Any
+    limits: Limits
+    fast: _Fast | None
+
+
 @lru_cache(maxsize=256)
-def _fast(writer: Registered, reader: Registered) -> _Fast | None:
-    """A reader for values of one schema as columns of another, or None if there is none."""
+def _reading(writer: Registered, reader: Registered) -> _Reading | str:
+    """How values of one schema become columns of another, or why none does."""
+    if writer.kind != "AVRO":
+        return f"schema {writer.id} is {writer.kind}, not Avro"
     try:
-        return _Fast(_written_out(writer), _written_out(reader))
-    except Slow:
-        return None
+        written = _written_out(writer)
+        fast = None
+        if isinstance(written, dict) and written["type"] == "record":
+            with suppress(Slow):
+                fast = _Fast(written, _written_out(reader))
+        column_of(written)  # refuses one that contains itself
+        return _Reading(writer.id, _parsed(writer), Limits(written), fast)
+    except Exception as error:  # noqa: BLE001  # of any kind, according to where the schema is wrong
+        return f"schema {writer.id} cannot be used: {str(error) or type(error).__name__:.300}"
 
 
 @lru_cache(maxsize=256)
@@ -318,7 +346,13 @@ def _parsed(schema: Registered) -> Any:
 
 @lru_cache(maxsize=256)
 def _written_out(schema: Registered) -> Avro:
-    """The schema without names that stand for types."""
+    """The schema without names that stand for types.
+
+    Raises:
+        ConfigError: that would be too large.
+    """
+    named = _references(schema, {})
+    check_size(fastavro.parse_schema(json.loads(schema.text), named), named)
     return fastavro.parse_schema(json.loads(schema.text), _references(schema, {}), expand=True)
 
 

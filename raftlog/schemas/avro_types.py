@@ -36,6 +36,8 @@ _LOGICAL: Final = {
     ("long", "local-timestamp-micros"): pa.timestamp("us"),
 }
 _DEPTH_MAX: Final = 50
+_FIXED_FAST_MAX: Final = 1024
+"""In polars a null of a fixed size takes all its bytes."""
 _DIGITS_MAX: Final = 38
 """Of a decimal of 16 bytes."""
 
@@ -90,15 +92,18 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
             plain=lambda given: [(name, None if one is None else plain(one)) for name, one in given.items()],
             avro=lambda pairs: {name: None if one is None else avro(one) for name, one in pairs},
         )
+    is_usual = kind != "fixed" or 0 < schema["size"] <= _FIXED_FAST_MAX
     if logical == "decimal" and kind in ("bytes", "fixed"):
         digits, places = schema["precision"], schema.get("scale", 0)
         if digits > _DIGITS_MAX:
             return Column(pa.decimal256(digits, places), is_fast=False, is_joined=False)
-        return Column(pa.decimal128(digits, places))
+        return Column(pa.decimal128(digits, places), is_fast=is_usual)
     if logical == "uuid" and kind == "string":
         return Column(pa.string(), plain=str, avro=UUID)
     if isinstance(kind, str) and kind in _PLAIN:
-        return Column(_LOGICAL.get((kind, logical), _PLAIN[kind]), is_fast=logical in ("", *_KNOWN))
+        return Column(
+            _LOGICAL.get((kind, logical), _PLAIN[kind]), is_fast=is_usual and logical in ("", *_KNOWN)
+        )
     return column_of(kind, depth + 1)
 
 

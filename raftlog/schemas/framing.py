@@ -2,42 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 import pyarrow.compute as pc
 
 from raftlog.record.arrow import Booleans, Integers, np, pa
-from raftlog.schemas.registry import ID_BYTES
+from raftlog.schemas.registry import ID_BYTES, Key, key_of
 
 HEADER: Final = "__value_schema_id"
 """Newer serializers of Confluent's write it."""
 
 
 class Framed(NamedTuple):
-    """Values of one schema."""
+    """Values, and the schemas that they name."""
 
-    name: bytes
-    """What names the schema; see :meth:`Connection.named`."""
-    rows: Integers
+    rows: dict[Key | None, Integers]
+    """Which values name a schema; None: those that name none."""
     bodies: pa.BinaryArray
+    """All values, without that."""
 
 
-def by_schema(values: pa.BinaryArray, headers: pa.ListArray | None) -> Iterator[Framed]:
-    """Group values by their schemas."""
+def by_schema(values: pa.BinaryArray, headers: pa.ListArray | None) -> Framed:
+    """Group values by their schemas. There may be as many of those as values."""
     names, bodies = _split(values)
     if headers is not None and (in_header := _in_headers(headers)) is not None:
         whole = in_header.is_valid()
         names = pc.if_else(whole, in_header, names)
         bodies = pc.if_else(whole, values, bodies)
     encoded = names.dictionary_encode()
-    codes = encoded.indices.to_numpy()
-    if len(encoded.dictionary) == 1:
-        yield Framed(encoded.dictionary[0].as_py(), np.arange(len(values)), bodies)
-        return
-    for code, name in enumerate(encoded.dictionary.to_pylist()):
-        rows = np.flatnonzero(codes == code)
-        yield Framed(name, rows, bodies.take(pa.array(rows)))
+    numbers: dict[Key | None, int] = {}
+    of_name = [numbers.setdefault(key_of(name), len(numbers)) for name in encoded.dictionary.to_pylist()]
+    if len(numbers) == 1:
+        return Framed(dict.fromkeys(numbers, np.arange(len(values))), bodies)
+    codes = np.array(of_name)[encoded.indices.to_numpy()]
+    groups = np.split(np.argsort(codes, kind="stable"), np.cumsum(np.bincount(codes))[:-1])
+    return Framed(dict(zip(numbers, groups, strict=True)), bodies)
 
 
 def begin_with_zero(values: pa.BinaryArray) -> Booleans | None:

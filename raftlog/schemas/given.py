@@ -10,6 +10,7 @@ from raftlog.schemas.json_schema import JsonSchema
 from raftlog.schemas.models import schema_of_model
 from raftlog.schemas.registry import Registry
 from raftlog.schemas.value_schema import ValueSchema
+from raftlog.telemetry.visible import shown_address
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -47,8 +48,9 @@ def schema_of(given: Any, topic: str) -> ValueSchema | None:
         return ProtobufSchema(given.DESCRIPTOR)
     if given == "json":
         return None
+    shown = shown_address(given) if isinstance(given, str) else given
     raise ConfigError(
-        f"schema={given!r} must be a pydantic model, a class of Protobuf messages, a pyarrow.Schema, "
+        f"schema={shown!r} must be a pydantic model, a class of Protobuf messages, a pyarrow.Schema, "
         "a raftlog.schemas.Registry, or 'json'"
     )
 
@@ -60,7 +62,7 @@ def _registered(registry: Registry, topic: str) -> ValueSchema:
     if latest.kind == "AVRO":
         from raftlog.schemas.avro_schema import AvroSchema
 
-        return AvroSchema(registry, latest)
+        return AvroSchema(registry, latest, subject)
     if latest.kind == "PROTOBUF" and registry.message is not None:
         from raftlog.schemas.protobuf_schema import ProtobufSchema
 

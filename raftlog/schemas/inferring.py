@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Final
@@ -15,6 +16,8 @@ from raftlog.schemas.json_schema import JsonSchema
 NAMES_MAX: Final = 200
 """An object with more names in a sample has data as its names, such as ids of customers."""
 FIELDS_MAX: Final = 2_000
+DEPTH_MAX: Final = 50
+_HALF: Final = re.compile(r"[\ud800-\udfff]")
 
 
 class _Seen:
@@ -74,15 +77,32 @@ def infer_schema(values: Iterable[bytes]) -> JsonSchema:
         except Unfit as error:
             reason = reason or str(error)
             continue
-        if isinstance(found, dict):
+        why = _without_columns(found)
+        if why is None:
             seen.add(found)
-        else:
-            reason = reason or "it is no object"
+        reason = reason or why
     if not seen.kinds and reason is not None:
         raise ConfigError(f"schema='json': no value of a sample is an object of JSON ({reason})")
     if len(seen.names) > FIELDS_MAX:
         raise ConfigError(f"schema='json': the values have {len(seen.names)} fields and more: name a schema")
     return JsonSchema(_struct(seen), more_fields=False)
+
+
+def _without_columns(value: Any) -> str | None:
+    """Why there can be no columns for a value. It has no say in those of the others then."""
+    if not isinstance(value, dict):
+        return "it is no object"
+    if len(value) > FIELDS_MAX:
+        return f"it has {len(value)} fields: name a schema"
+    level: list[Any] = [value]
+    for _ in range(DEPTH_MAX):
+        if any(_HALF.search(name) for each in level if isinstance(each, dict) for name in each):
+            return "a name has half a character"
+        inner = (one for each in level for one in (each.values() if isinstance(each, dict) else each))
+        level = [each for each in inner if isinstance(each, dict | list)]
+        if not level:
+            return None
+    return "it is nested too deeply"
 
 
 def _struct(seen: _Seen) -> Field:

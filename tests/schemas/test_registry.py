@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import pickle
 import threading
 from base64 import b64encode
@@ -10,12 +11,12 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
+import pyarrow as pa
 import pytest
 
 from raftlog.errors import ConfigError, ConnectionLost, PermissionDenied, RaftlogError
 from raftlog.schemas import Registry
 from raftlog.schemas.given import schema_of
-from raftlog.schemas.registry import without_login
 
 LOGIN = "Basic " + b64encode(b"ada:s3cret").decode()
 LATEST = {
@@ -37,6 +38,8 @@ class Answers(BaseHTTPRequestHandler):
             status, found = 401, {"error_code": 401, "message": "who is ada:s3cret?"}
         elif "slow" in self.path:
             self.released.wait(60)
+        elif "ids/7" in self.path:
+            status, found = 403, {"error_code": 403, "message": "not for you"}
         elif "broken" in self.path:
             status, found = 500, {"error_code": 50001, "message": "no disk for ada:s3cret"}
         elif "t-value" not in self.path:
@@ -80,7 +83,7 @@ def test_with_the_right_login(port: int) -> None:
 
 def test_errors_name_the_cause_and_hide_the_login(port: int) -> None:
     url = f"http://ada:s3cret@127.0.0.1:{port}"
-    where = f"registry http://127.0.0.1:{port}"
+    where = f"registry http://…@127.0.0.1:{port}"
     assert f"{where} refuses subject 't-value' (401): its URL may have a login" in refusal(
         url.replace("ada:", "eve:"), "t", PermissionDenied
     )
@@ -90,8 +93,17 @@ def test_errors_name_the_cause_and_hide_the_login(port: int) -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), Answers) as closed:
         away = closed.server_port
     assert "does not answer" in refusal(f"http://ada:s3cret@127.0.0.1:{away}", "t", ConnectionLost)
-    assert "registry ftp://x" in refusal("ftp://ada:s3cret@x", "t", ConfigError)
+    assert "registry ftp://…@x" in refusal("ftp://ada:s3cret@x", "t", ConfigError)
 
 
-def test_urls_are_shown_without_a_login() -> None:
-    assert without_login("http://a:b@x:1/y, https://z") == "http://x:1/y,https://z"
+def test_the_login_is_in_no_log(port: int, caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.DEBUG):
+        schema_of(Registry(f"http://ada:s%33cret@127.0.0.1:{port}"), "t")
+    assert "/subjects/t-value" in caplog.text
+    assert "cret" not in caplog.text
+
+
+def test_a_value_that_names_a_forbidden_schema_costs_its_row(port: int) -> None:
+    schema = schema_of(Registry(f"http://ada:s3cret@127.0.0.1:{port}"), "t")
+    reasons = schema.decode(pa.array([b"\0\0\0\0\x07"], pa.binary())).reasons
+    assert "refuses schema 7 (403)" in reasons[0]

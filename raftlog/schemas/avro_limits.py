@@ -1,0 +1,151 @@
+"""Keeps a few bytes of Avro from costing minutes or gigabytes.
+
+Most values cost as much as they are long. Three things do not: a list whose items take no bytes has as many
+as its count says; the time for a decimal grows with the square of its length; and a schema doubles with each
+named type that uses the one before twice. Encodings are those of Avro 1.12, "Binary Encoding".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from raftlog.errors import ConfigError
+from raftlog.record.layout import read_varint
+from raftlog.schemas.avro_types import Avro
+
+EMPTY_MAX: Final = 1_000
+"""Items without bytes, and fields of such items, that a value may have more than it has bytes."""
+DECIMAL_BYTES_MAX: Final = 1_024
+TYPES_MAX: Final = 100_000
+"""Of a schema that is written out."""
+_WIDTHS: Final = {"null": 0, "boolean": 1, "float": 4, "double": 8}
+_RECORDS: Final = ("record", "error")
+
+
+def check_size(schema: Any, named: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a schema has too many types when those that it names are written out."""
+    sizes: dict[str, int] = {}
+
+    def size(kind: Any) -> int:
+        if not isinstance(kind, str):
+            return 1 + sum(map(size, _inner(kind)))
+        if kind in named and kind not in sizes:
+            sizes[kind] = 1  # within itself it stays a name
+            sizes[kind] = size(named[kind])
+        return sizes.get(kind, 1)
+
+    if size(schema) > TYPES_MAX:
+        raise ConfigError(f"the schema has more than {TYPES_MAX:,} fields and types")
+
+
+class Limits:
+    """Looks at values before they are decoded, if their schema calls for that.
+
+    Args:
+        schema: written out, and not within itself.
+    """
+
+    def __init__(self, schema: Avro) -> None:
+        self._schema = schema
+        kinds = [each for each in _all(schema) if isinstance(each, Mapping)]
+        self._empty = {
+            id(each): sum(1 for _ in _all(each["items"]))
+            for each in kinds
+            if each["type"] == "array" and _is_empty(each["items"])
+        }
+        """Lists whose items take no bytes -> what each item counts for."""
+        self._has_decimals = any(each.get("logicalType") == "decimal" for each in kinds)
+
+    def check(self, body: bytes) -> None:
+        """Raise ValueError if a value would cost too much. A wrong one may also raise anything else."""
+        if self._empty or (self._has_decimals and len(body) > DECIMAL_BYTES_MAX):
+            _Walk(body, self._empty).skip(self._schema)
+
+
+class _Walk:
+    """Goes through one value. Each turn of a loop takes a byte or more."""
+
+    def __init__(self, body: bytes, empty: Mapping[int, int]) -> None:
+        self._body = body
+        self._empty = empty
+        self._at = 0
+        self._left = EMPTY_MAX + len(body)
+
+    def skip(self, schema: Avro) -> None:
+        if isinstance(schema, list):
+            index = self._long()
+            if not 0 <= index < len(schema):
+                raise ValueError(f"a union has no type {index}")
+            self.skip(schema[index])
+            return
+        about = schema if isinstance(schema, Mapping) else {"type": schema}
+        kind = about["type"]
+        if kind in _RECORDS or not isinstance(kind, str):
+            for each in _inner(about):
+                self.skip(each)
+        elif kind in ("array", "map"):
+            self._skip_blocks(about)
+        elif kind in ("bytes", "string", "fixed"):
+            size = about["size"] if kind == "fixed" else self._long()
+            if size > DECIMAL_BYTES_MAX and about.get("logicalType") == "decimal":
+                raise ValueError(f"a decimal of {size:,} bytes")
+            self._advance(size)
+        elif kind in _WIDTHS:
+            self._advance(_WIDTHS[kind])
+        else:  # int, long, enum
+            self._long()
+
+    def _skip_blocks(self, schema: Mapping[str, Any]) -> None:
+        while count := self._long():
+            if count < 0:
+                self._long()  # the block's bytes
+            if id(schema) in self._empty:
+                self._left -= abs(count) * self._empty[id(schema)]
+                if self._left < 0:
+                    raise ValueError(f"its lists have more than {EMPTY_MAX:,} items that take no bytes")
+                continue
+            for _ in range(abs(count)):
+                if schema["type"] == "map":
+                    self._advance(self._long())
+                self.skip(schema["values" if schema["type"] == "map" else "items"])
+
+    def _long(self) -> int:
+        try:
+            number, self._at = read_varint(self._body, self._at)
+        except IndexError:
+            raise ValueError("it ends within a number") from None
+        return number
+
+    def _advance(self, size: int) -> None:
+        if not 0 <= size <= len(self._body) - self._at:
+            raise ValueError(f"it has no {size:,} bytes at {self._at}")
+        self._at += size
+
+
+def _inner(schema: Any) -> list[Any]:
+    """The types of which one is made."""
+    if not isinstance(schema, Mapping):
+        return schema if isinstance(schema, list) else []
+    kind = schema["type"]
+    if kind in _RECORDS:
+        return [each["type"] for each in schema["fields"]]
+    if kind in ("array", "map"):
+        return [schema["items" if kind == "array" else "values"]]
+    return [] if isinstance(kind, str) else [kind]
+
+
+def _all(schema: Avro) -> Iterator[Avro]:
+    yield schema
+    for each in _inner(schema):
+        yield from _all(each)
+
+
+def _is_empty(schema: Avro) -> bool:
+    """Whether values of a type take no bytes."""
+    if not isinstance(schema, Mapping):
+        return bool(schema == "null")
+    kind = schema["type"]
+    if kind in _RECORDS or not isinstance(kind, str):
+        return all(map(_is_empty, _inner(schema)))
+    return kind == "null" or (kind == "fixed" and schema["size"] == 0)
