@@ -93,6 +93,7 @@ _TRICKY: Final = (
     b"",
     b"\xfe\xff\xff\xff\x07",
     b"\xfe" + 8 * b"\xff" + b"\x01",
+    b"\xb0" + 8 * b"\xff" + b"\x01",
     11 * b"\xff",
 )
 """As numbers of variable length these are small, negative, huge, or too long."""

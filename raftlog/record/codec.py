@@ -81,6 +81,11 @@ COMPRESSED_BYTES_MIN: Final = 256
 """Fewer bytes of records are not compressed: lz4 takes 8 µs to begin, and 17 µs at the other end."""
 LARGE_BYTES: Final = 64 * 1024
 """A value of at least this size is not copied if it is the only one in its batch."""
+_WRONG: Final = (CorruptRecordException, ValueError, OverflowError, MemoryError)
+"""What the codec raises for records that are wrong. The last two: a length so near 2^63 that its
+check wraps."""
+_NEAR_2_63: Final = 4 * b"\xff" + b"\x01"
+"""How such a length ends."""
 _NO_HEADERS: Final[list[tuple[str, bytes | None]]] = []
 
 
@@ -342,7 +347,8 @@ def decode_batch(
                 Record(topic, partition, offset, each.timestamp, each.key, each.value, tuple(each.headers))
                 for offset, each in enumerate(DefaultRecordBatch(plain), header.base_offset)
             ]
-    except (CorruptRecordException, ValueError) as error:
+    except _WRONG as error:
+        _pass_on_lack_of_memory(error, plain)
         raise CorruptBatch(f"records at offset {header.base_offset} do not decode: {error}") from error
     if len(records) != header.record_count or len(records) > header.last_offset_delta + 1:
         raise CorruptBatch(
@@ -383,7 +389,8 @@ def check_records_decode(batch: Buffer) -> int:
                 greatest = record.timestamp
         if found:
             last = record.offset
-    except (CorruptRecordException, ValueError) as error:
+    except _WRONG as error:
+        _pass_on_lack_of_memory(error, plain)
         raise CorruptBatch(f"record {found} does not decode: {error}") from error
     if found != header.record_count:
         raise CorruptBatch(f"the header says {header.record_count} records, {found} are there")
@@ -410,11 +417,18 @@ def decode_keys(batch: Buffer, header: BatchHeader) -> list[tuple[bytes | None, 
     plain = uncompressed(batch, header)
     try:
         found = [(each.key, each.value is None) for each in DefaultRecordBatch(plain)]
-    except (CorruptRecordException, ValueError) as error:
+    except _WRONG as error:
+        _pass_on_lack_of_memory(error, plain)
         raise CorruptBatch(f"records at offset {header.base_offset} do not decode: {error}") from error
     if len(found) != header.record_count:
         raise CorruptBatch(f"the header says {header.record_count} records, {len(found)} are there")
     return found
+
+
+def _pass_on_lack_of_memory(error: Exception, plain: Buffer) -> None:
+    """Sound records must not count as damaged, and be skipped, because memory is short."""
+    if isinstance(error, MemoryError) and _NEAR_2_63 not in bytes(plain):
+        raise error
 
 
 def uncompressed(

@@ -93,6 +93,10 @@ class ProtobufSchema(ValueSchema):
             batch = self._handler.array_to_record_batch(bodies)
         except (ValueError, RuntimeError, TypeError, pa.ArrowException):
             return None
+        except BaseException as error:
+            if type(error).__name__ != "PanicException":  # of Rust; there is no module to import it from
+                raise
+            return None
         return pa.StructArray.from_arrays(batch.columns, fields=list(batch.schema)).cast(self.kind)
 
     def _reason(self, body: bytes) -> str:

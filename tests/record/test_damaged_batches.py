@@ -5,18 +5,20 @@ from __future__ import annotations
 from contextlib import suppress
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from raftlog.cli.format import as_json, template
 from raftlog.console.record_rows import find_rows
 from raftlog.errors import CorruptBatch
 from raftlog.record.batch import BATCH_HEADER_BYTES, BatchHeader, Compression
-from raftlog.record.codec import BatchBuilder, decode_batch, decode_keys
+from raftlog.record.codec import BatchBuilder, check_records_decode, decode_batch, decode_keys
+from raftlog.record.columns import decode_columns
 from raftlog.record.compression import compress, decompress
 from raftlog.record.control import decode_marker
 from raftlog.record.find_time import find_time
 from raftlog.record.frame import BATCH, encode_frame
+from raftlog.record.layout import varint
 from raftlog.record.record_keys import keys_of, records_without_key
 from raftlog.record.search import Filter
 from raftlog.record.subset import keep_records
@@ -36,9 +38,23 @@ def section_of(rows):
     return builder.build()[BATCH_HEADER_BYTES:]
 
 
+def find_late(batch, _):
+    return [find_time(batch, 4)]
+
+
+def as_columns(batch, _):
+    return decode_columns(batch, "t", 0).column("value")
+
+
+def as_leader(batch, _):
+    return [check_records_decode(batch)]
+
+
 @pytest.mark.parser
 @settings(max_examples=inputs(150))
 @given(changes=damages, kind=st.sampled_from(list(Compression)))
+@example(changes=[(125, 0, varint(2**63 - 1))], kind=Compression.NONE)
+@example(changes=[(125, 0, varint(2**63 - 40))], kind=Compression.NONE)
 def test_each_reader_refuses_it_or_agrees_with_consumers(changes, kind) -> None:
     section = damaged(section_of(ROWS), changes)
     batch = batch_of(section if kind is Compression.NONE else compress(kind, section), 3, attributes=kind)
@@ -49,9 +65,9 @@ def test_each_reader_refuses_it_or_agrees_with_consumers(changes, kind) -> None:
         records = decode_batch(batch, "t", 0)
     except CorruptBatch:
         assert [row.kind for row in rows] == ["unreadable"]
-        for read in (keys_of, records_without_key, decode_keys, lambda batch, _: find_time(batch, 4)):
+        for read in (keys_of, records_without_key, decode_keys, find_late, as_columns, as_leader):
             with suppress(CorruptBatch):
-                read(batch, header)
+                list(read(batch, header))
         return
     assert [row.offset for row in rows] == [each.offset for each in records]
     assert [key for _, key in keys_of(batch, header)] == [each.key for each in records]

@@ -184,6 +184,12 @@ def test_any_header_names_a_schema_or_none(name, changes) -> None:
     assert columns[2].as_py() == VALUE | {"id": 2}
 
 
+def test_a_length_of_protobuf_that_wraps() -> None:
+    schema, (one, _) = kind_of("protobuf")
+    columns, reasons = decode(schema, b"\x12\xfe" + 8 * b"\xff" + b"\x01", one)
+    assert ([*reasons], columns[1].as_py()["id"]) == ([0], 1)
+
+
 ODD = [b'"\\ud800"', b'{"\\ud800":1}', b'{"\\u0000":{}}', b"1e999", b"[[],{}]", 600 * b"[" + 600 * b"]"]
 WIDE = json.dumps({f"name {each}": 1 for each in range(FIELDS_MAX + 1)}).encode()
 
