@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from raftlog.errors import AuthenticationFailed, ConfigError
 from raftlog.security.words import parse_user
+from raftlog.telemetry.visible import shown_address, shown_error
 
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig
@@ -116,7 +117,8 @@ class Tokens:
         try:
             self._keys = await self._compute(partial(read_keys, source))
         except (OSError, ValueError) as error:
-            logger.warning("oauth_keys=%s cannot be read, the former keys stay: %s", source, error)
+            where, why = shown_address(source), shown_error(error, source)
+            logger.warning("oauth_keys=%s cannot be read, the former keys stay: %s", where, why)
 
 
 def read_key_id(token: str) -> str | None:

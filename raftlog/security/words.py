@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import difflib
 import ipaddress
-import shlex
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Final
 
@@ -26,6 +25,7 @@ from raftlog.security.acls import (
     Resource,
 )
 from raftlog.security.users import ANONYMOUS, ANYONE, TRUSTED
+from raftlog.telemetry.visible import shell_word
 
 EVERYBODY: Final = "everybody"
 """Stands for the principal User:*, which a shell would take for names of files."""
@@ -258,7 +258,7 @@ def describe_acl(acl: Acl) -> str:
         words += describe_resource(acl.resource, acl.name)
     if acl.host != ANY_HOST:
         words += ["--from", acl.host]
-    return shlex.join(words)
+    return " ".join(map(shell_word, words))
 
 
 def describe_operation(operation: Operation) -> str:

@@ -93,7 +93,8 @@ def _split_secrets(address: str) -> tuple[str, list[str]]:
     found = _ADDRESS.match(address)
     assert found is not None, "every text matches"
     scheme, rest = found["scheme"] or "", found["rest"]
-    login, at, place = ("", "", rest) if rest.startswith("/") and rest[1:2] != "/" else rest.rpartition("@")
+    is_path = scheme in ("", "file://") and rest.startswith("/") and not rest.startswith("//")
+    login, at, place = ("", "", rest) if is_path else rest.rpartition("@")
     parameters = _PARAMETERS.search(place)
     secrets = [login, login.partition(":")[2], parameters[0][1:] if parameters else ""]
     shown = ("…@" if at else "") + _PARAMETERS.sub(r"\1…", place)

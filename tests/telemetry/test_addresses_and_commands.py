@@ -69,9 +69,9 @@ def test_addresses(address, shown) -> None:
 
 
 @pytest.mark.parser
-@given(scheme=st.sampled_from(["", "http://", "s3://"]), around=st.text(":/?#@,%[ a", max_size=8))
-def test_no_sign_in_a_password_brings_it_out(scheme, around) -> None:
-    address = f"{scheme}ann:{around[:4]}cret{around[4:]}@host/folder"
+@given(has_scheme=st.booleans(), around=st.text(":/?#@,%[ a", max_size=8))
+def test_no_sign_in_a_password_brings_it_out(has_scheme, around) -> None:
+    address = f"{has_scheme * 's3://'}ann:{around[:4]}cret{around[4:]}@host/folder"
     assert "cret" not in shown_address(address)
     assert "cret" not in shown_error(f"cannot open '{address}': no", address)
 

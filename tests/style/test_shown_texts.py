@@ -1,0 +1,121 @@
+"""One function quotes for a shell, one in the console, and one shows addresses. Nothing else does."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+PACKAGE = Path(__file__).parents[2] / "raftlog"
+VISIBLE = "telemetry/visible.py"
+VALUE = "\0"
+COMMANDS = "|".join(path.stem for path in (PACKAGE / "cli").glob("[a-z]*.py") if path.stem != "cluster")
+COMMAND_WITH_VALUE = re.compile(rf"`(raftlog|ray|pip) [^`]*{VALUE}|^raftlog ({COMMANDS}) .*{VALUE}")
+ADDRESS = re.compile(r"(^|[._])(url|uri|endpoint|servers|oauth_keys)$")
+SHOWN_AS_THEY_ARE = re.compile(r"(bucket|old|new|served|command)[._]url$")
+"""`open_bucket` refuses URLs with secrets; `served` is the console's link, which is printed for use."""
+OWN_URLS = ("archive/folder_bucket.py", "archive/object_store.py")
+"""Buckets themselves."""
+SECRETS = {"secret", "password", "server_key", "stored_key"}
+JS_COMMAND = re.compile(r"(?<!function )\bcommand\((?!\"raftlog [a-z -]+\"[,)])")
+
+
+def own_quoting(tree: ast.AST) -> Iterator[ast.AST]:
+    """Uses of shlex, and commands into which a value is formatted."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import | ast.ImportFrom) and "shlex" in ast.unparse(node).split():
+            yield node
+        elif isinstance(node, ast.JoinedStr):
+            text = "".join(each.value if isinstance(each, ast.Constant) else VALUE for each in node.values)
+            if COMMAND_WITH_VALUE.search(text):
+                yield node
+        elif is_logging(node):
+            texts = [str(each.value) for each in node.args if isinstance(each, ast.Constant)]
+            if any(COMMAND_WITH_VALUE.search(re.sub("%[sr]", VALUE, each)) for each in texts):
+                yield node
+
+
+def is_logging(node: ast.AST) -> bool:
+    return (
+        isinstance(node, ast.Call)
+        and isinstance(node.func, ast.Attribute)
+        and node.func.attr in ("debug", "info", "warning", "error", "exception", "log")
+    )
+
+
+def bare_addresses(tree: ast.AST) -> Iterator[ast.AST]:
+    """Addresses in messages and log lines. A text that only adds a folder to one is an address itself."""
+    for node in ast.walk(tree):
+        values = []
+        if isinstance(node, ast.JoinedStr):
+            words = "".join(each.value for each in node.values if isinstance(each, ast.Constant))
+            if re.search(r"[ =(]", words):
+                values = [each.value for each in node.values if isinstance(each, ast.FormattedValue)]
+        elif is_logging(node):
+            values = node.args
+        for value in values:
+            if isinstance(value, ast.Name | ast.Attribute):
+                name = ast.unparse(value)
+                if ADDRESS.search(name) and not SHOWN_AS_THEY_ARE.search(name):
+                    yield value
+
+
+def open_secrets(tree: ast.AST) -> Iterator[ast.AST]:
+    """Fields with secrets that the repr of their class would have."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ClassDef) and all(
+            getattr(one, "name", "") != "__repr__" for one in node.body
+        ):
+            for each in node.body:
+                is_secret = isinstance(each, ast.AnnAssign) and ast.unparse(each.target) in SECRETS
+                if is_secret and "repr=False" not in ast.unparse(each):
+                    yield each
+
+
+RULES = {
+    own_quoting: (r"shlex|`(raftlog|ray|pip) [^`\n]*[{%\"]|f\"raftlog ", (VISIBLE,)),
+    bare_addresses: (r"(url|uri|endpoint|servers|oauth_keys)(!r)?[},)]", OWN_URLS),
+    open_secrets: (rf"(?m)^ +({'|'.join(SECRETS)}):.*[^,]$", ()),
+}
+"""Each with what a file has to have for it, because to parse all takes long, and with who may break it."""
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_python(rule) -> None:
+    sign, allowed = RULES[rule]
+    found = []
+    for path in PACKAGE.rglob("*.py"):
+        name, text = str(path.relative_to(PACKAGE)), path.read_text()
+        if name not in allowed and re.search(sign, text):
+            found += [f"{name}:{node.lineno}" for node in rule(ast.parse(text))]
+    assert found == []
+
+
+def test_the_console_makes_commands_in_one_place() -> None:
+    for path in (PACKAGE / "console" / "static").rglob("*.js"):
+        text = path.read_text()
+        assert not JS_COMMAND.search(text), f"{path.name}: the first words of a command are fixed"
+        if path.name != "controls.js":
+            assert not re.search(r"\bquoted\b|class: \"command\"|raftlog [a-z -]+\$\{", text), path.name
+
+
+@pytest.mark.parametrize(
+    ("rule", "source"),
+    [
+        (own_quoting, "import shlex"),
+        (own_quoting, "f'see `raftlog queues delete {topic}`'"),
+        (own_quoting, 'f"raftlog consume {topic}"'),
+        (own_quoting, "logger.info('run `raftlog drain %s`', broker)"),
+        (bare_addresses, "f'table {self.uri}'"),
+        (bare_addresses, "f'archive={url!r}'"),
+        (bare_addresses, "logger.info('at %s', registry.url)"),
+        (open_secrets, "class Login:\n    password: str"),
+    ],
+)
+def test_the_rules_can_fail(rule, source) -> None:
+    assert re.search(RULES[rule][0], source)
+    assert list(rule(ast.parse(source)))
+    assert JS_COMMAND.search("command(`raftlog consume ${topic}`)")
