@@ -3,6 +3,7 @@
 # PYTHON: the interpreter to build .venv from (3.11 or newer).
 # SEEDS:  how many `make simulate` runs.
 # SEED, MINUTES: of `make world`.
+# INPUTS: how many more `make fuzz` gives each parser.
 # RAY:    `make test RAY=no` leaves out the tests that start a real Ray cluster.
 
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
@@ -31,7 +32,7 @@ WORKERS := -n $(shell n=$$(($$(nproc) * 3 / 2)); echo $$((n < 8 ? n : 8)))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all lowest static lint types imports deps core quick on-ray unit ray-tests simulate seeds planted published world format bench bench-full bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all lowest fuzz static lint types imports deps core quick on-ray unit ray-tests simulate seeds planted published world format bench bench-full bench-check screenshots constraints clean
 
 help:  ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -67,9 +68,10 @@ test: $(READY)  ## What must pass before a change lands: all checks, all quick t
 	@$(MAKE) --no-print-directory quick
 	@$(MAKE) --no-print-directory on-ray
 
-test-all: $(READY)  ## Everything: `make test`, the slow tests, all tests on Ray, `make world` and `make simulate`
+test-all: $(READY)  ## Everything: `make test`, the slow tests, all tests on Ray, and `make fuzz lowest world simulate`
 	@$(MAKE) --no-print-directory static
 	@$(MAKE) --no-print-directory unit
+	@$(MAKE) --no-print-directory fuzz
 	@$(MAKE) --no-print-directory lowest
 	@$(MAKE) --no-print-directory world
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target ray-tests simulate
@@ -114,6 +116,11 @@ unit: $(READY)  ## All tests without Ray
 	$(SAY) "pytest: everything without Ray"
 	@$(NO_RAY) $(PYTEST) $(WORKERS) --dist worksteal -m "not ray" --ignore=tests/style --hypothesis-profile=new
 
+fuzz: $(READY)  ## Parsers of what others send, each with 5,000 new inputs (INPUTS=) and 4 GB of memory
+	$(SAY) "pytest: parsers with random inputs"
+	@ulimit -d 4000000; INPUTS=$(or $(INPUTS),5000) $(NO_RAY) $(PYTEST) $(WORKERS) -m parser --hypothesis-profile=new \
+	  $$(grep -rl --include='test_*.py' mark.parser tests)
+
 ray-tests: $(READY)  ## All tests on a real Ray cluster
 ifeq ($(RAY),yes)
 	$(SAY) "pytest: on a real Ray cluster"
@@ -123,10 +130,11 @@ endif
 $(LOWEST)/.ready: pyproject.toml | $(READY)
 	$(SAY) "the lowest versions that pyproject.toml allows"
 	@test -x $(LOWEST)/bin/python || $(BIN)/uv venv --quiet --python $(PYTHON) $(LOWEST)
-	@VIRTUAL_ENV="$(CURDIR)/$(LOWEST)" $(BIN)/uv pip install --quiet --resolution lowest-direct -e '.[data,kafka,serve,tables,schemas,test]' 'ray[client]'
+	@VIRTUAL_ENV="$(CURDIR)/$(LOWEST)" $(BIN)/uv pip install --quiet --resolution lowest-direct --all-extras -r pyproject.toml -e . 'ray[client]'
 	@touch $@
 
 lowest: $(LOWEST)/.ready  ## The main paths with the lowest versions that pyproject.toml allows
+	@$(LOWEST)/bin/python tests/compat/floors.py
 	$(SAY) "pytest: the main paths with the lowest versions"
 	@RAY_AUTH_MODE=token RAY_AUTH_TOKEN=$(TOKEN) \
 	  $(LOWEST)/bin/python -m pytest -q -W ignore::DeprecationWarning @tests/compat/main_paths.txt
