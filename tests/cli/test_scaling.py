@@ -59,7 +59,7 @@ def test_a_drain_that_has_nowhere_to_go_says_so(run: Run) -> None:
     ok(run("topics", "create", "everywhere", "-r", "3"))
     told = run("drain", "1")
     assert "drain" in ok(told)
-    assert "add a node, or cancel the drain with `raftlog drain 1 --undo`" in told.stderr
+    assert "add a node, or cancel the drain with `raftlog drain 1 --undo --cluster local`" in told.stderr
     assert run("drain", "1", "--undo").stderr == ""
 
 

@@ -4,7 +4,7 @@ import contextlib
 import shlex
 
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from raftlog.errors import ConfigError, InvalidTopic
@@ -19,6 +19,7 @@ from raftlog.security.words import (
     parse_selection,
     parse_user,
 )
+from tests.telemetry.test_addresses_and_commands import split_by_bash
 
 
 @pytest.mark.parametrize(
@@ -186,7 +187,9 @@ def test_every_acl_is_made_again_by_its_own_words(data):
         data.draw(st.sampled_from(Permission)),
     )
     check_acl(acl)
-    permission, *words = shlex.split(describe_acl(acl))
+    line = describe_acl(acl)
+    assume("\\u0000" not in line)  # no argument of a command can have it
+    permission, *words = (split_by_bash if "$'" in line else shlex.split)(line)
     options = {}
     if "--from" in words[-2:]:
         *words, _, options["host"] = words

@@ -494,7 +494,8 @@ def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Ite
             yield Problem(
                 "queue",
                 "attention",
-                f"queue {name} has {_count(each.waiting, 'task')} and no workers, and retention spares them",
+                f"queue {name} has {_count(each.waiting, 'task')} and no workers"
+                + (", and retention spares them" if each.keeps else ""),
                 f"start workers, or {delete} if nobody needs them",
             )
 

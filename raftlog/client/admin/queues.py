@@ -65,6 +65,8 @@ class QueueDescription(msgspec.Struct, frozen=True):
     is_full: bool
     """There are so many gaps between finished tasks that only the oldest ones are given out."""
     partitions: list[QueuePartitionDescription]
+    keeps: bool = True
+    """Retention spares its tasks that are not finished."""
 
     @property
     def size(self) -> int:
@@ -195,4 +197,5 @@ def _describe(topic: str, group: str, rows: list[QueueRow]) -> QueueDescription:
             )
             for row in sorted(rows, key=lambda row: row.partition)
         ],
+        any(row.keeps for row in rows),
     )
