@@ -226,11 +226,11 @@ def test_a_name_is_text_and_one_word_of_a_command(
 @pytest.mark.slow
 def test_a_link_puts_no_words_into_a_command(cluster: LocalCluster, pages: Pages, console: Console) -> None:
     cluster.log.create_topic("-linked")
-    pages.open(console, "/records?topic=-linked&from=live&partitions=0;echo%20x&key=--yes", "raftlog consume")
+    pages.open(console, "/records?topic=-linked&from=live&partitions=0;echo%20x&key=--yes", "is not a number")
     (shown,) = pages.texts(".command code")
     words = split_by_bash(shown)
     assert words[words.index("--json") + 1 :] == ["-p", "0;echo x", "--key", "--yes", "--", "-linked"]
-    pages.errors()  # those are no partitions
+    assert {error["source"] for error in pages.errors()} <= {"network"}  # the refusal
 
 
 @pytest.mark.slow

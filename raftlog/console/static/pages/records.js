@@ -63,7 +63,6 @@ class Page {
   constructor(view, topic) {
     this.view = view;
     this.topic = topic;
-    this.name = topic.startsWith("-") ? `-- ${topic}` : topic;
     this.running = null;
     this.ranges = new Map();
     this.status = h("p", { role: "status", class: "search-status" });
@@ -242,7 +241,7 @@ class Page {
   /** Shows records as they come. */
   async follow(query) {
     update(this.status, h("strong", { class: "live" }, "Live"), " Waiting for new records");
-    update(this.shell, command("raftlog consume --from end --follow --json", [this.name], this.filters()));
+    update(this.shell, command("raftlog consume --from end --follow --json", [this.topic], this.filters()));
     const mine = this.searches;
     let seen = 0;
     await this.read({ ...query, follow: 1 }, (line) => {
@@ -285,12 +284,12 @@ class Page {
   showCommand() {
     if (!this.ranges.size) return update(this.shell);
     const places = [...this.ranges].sort(([one], [other]) => one - other).map(([partition, range]) => ["-p", placeOf(partition, ...range)]);
-    return update(this.shell, command("raftlog consume --json", [this.name], [...places, ...this.filters()]));
+    return update(this.shell, command("raftlog consume --json", [this.topic], [...places, ...this.filters()]));
   }
 
   /** The command that prints one record. */
   commandFor(row) {
-    return command("raftlog consume --json", [this.name], [["-p", placeOf(row.partition, row.offset, row.offset)]]);
+    return command("raftlog consume --json", [this.topic], [["-p", placeOf(row.partition, row.offset, row.offset)]]);
   }
 
   /** Searches only the records with this key. */
