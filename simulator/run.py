@@ -20,7 +20,8 @@ from simulator.workload import Workload
 
 SHRINK_RUNS_MAX: Final = 40
 CPU_SECONDS_MAX: Final = 120.0
-"""A run takes 2 to 20 seconds. The limit ends a run whose code loops within a single callback."""
+"""A run takes 2 to 20 seconds, and as much more for every 15 brokers. The limit ends a run whose code loops
+within a single callback."""
 
 
 class CpuTimeExceeded(KeyboardInterrupt):
@@ -89,7 +90,7 @@ def run_once(profile: Profile) -> Result:
     begin = time.process_time()
     workload = Workload(profile)
     try:
-        with cpu_limit(CPU_SECONDS_MAX):
+        with cpu_limit(CPU_SECONDS_MAX * max(1, profile.brokers // 15)):
             workload.run()
     except Violation as error:
         _judge(result, Verdict.CORRECTNESS, error)

@@ -94,6 +94,20 @@ def test_heartbeats_go_to_partners_and_rarely_to_voters(monkeypatch):
         assert connected(world.cluster) == with_voters(12)
 
 
+def test_a_new_partner_is_alive_while_it_is_being_connected():
+    with World(12) as world:
+        world.loop.run_for(1.0)
+        fewest, watch = [12], world.loop.on_step
+
+        def look(*step):
+            watch(*step)
+            fewest[0] = min(fewest[0], len(world.broker(11).alive_brokers()))
+
+        world.loop.on_step = look
+        world.create("wide", 8)
+        assert fewest == [12]
+
+
 def test_many_partners_of_quiet_partitions_beat_calmly_and_notice_a_silent_leader(monkeypatch):
     with World(8, partitions=16) as world:
         world.loop.run_for(5.0)

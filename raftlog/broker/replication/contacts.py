@@ -190,4 +190,6 @@ class Contacts:
         peers = self._peers
         if peers.is_up(broker_id):
             return True
-        return not (broker_id in self.paces or peers.is_down(broker_id) or broker_id in self.away)
+        if self.leader is None and broker_id in self.paces:
+            return False
+        return not peers.is_down(broker_id) and broker_id not in self.away
