@@ -1,8 +1,9 @@
 """What is left to do in a cluster, kept up to date from one look to the next.
 
 A look takes time for the partitions that have changed or are moving, not for all. Only a plan has to look at
-all of them. It is made at once when a broker comes or goes, and when the last one is carried out. Other
-changes wait for a time that grows with the cluster, so that planning takes a small share of a core.
+all of them. It is made at once when a broker comes or goes, when a replication factor changes, and when the
+last one is carried out. Other changes wait for a time that grows with the cluster, so that planning takes a
+small share of a core.
 """
 
 from __future__ import annotations
@@ -63,6 +64,8 @@ class Agenda:
         """Take over newer metadata."""
         for change in self._changes.take(image.topics.values()):
             self.is_outdated = True
+            if change.before and change.after and change.before.replication != change.after.replication:
+                self._planned_for = None  # the plan may remove replicas that are wanted again
             for index, before, after in change.partitions():
                 self._replace((change.topic_id, index), before, after)
         self.partitions = len(self._partitions)

@@ -300,7 +300,7 @@ def _brokers_to_join(
     ]
     wanted = policy.brokers
     if wanted is None:
-        wanted = usual_brokers(usable, policy.brokers_per_node)
+        wanted = usual_brokers(usable, policy.brokers_per_node, len(staying))
         # To copy replicas is load too, which asks for no further brokers.
         is_copying = any(unfinished_move(each, observed.led) for each in work.unsettled) or work.moves
         loads = [

@@ -49,13 +49,17 @@ class Load:
     """Share of a core, over a minute."""
 
 
-def usual_brokers(nodes: Collection[Site], brokers_per_node: int) -> int:
+def usual_brokers(nodes: Collection[Site], brokers_per_node: int, present: int = 0) -> int:
     """How many brokers serve these nodes, however little they have to do. In a large cluster a few on nodes
-    that last are better than many on nodes that do not."""
+    that last are better than many on nodes that do not. ``present``: how many the cluster has, which stay
+    enough when some of those nodes go."""
     lasting = sum(not node.is_transient for node in nodes)
     if len(nodes) > USUAL_NODES and lasting >= _LASTING_MIN:
         return brokers_per_node * min(max(lasting, _VOTERS), USUAL_NODES)
-    return brokers_per_node * min(len(nodes), USUAL_NODES)
+    most = brokers_per_node * min(len(nodes), USUAL_NODES)
+    if len(nodes) > USUAL_NODES and lasting and present:
+        return min(most, max(present, brokers_per_node * _VOTERS))
+    return most
 
 
 def needed_brokers(loads: Collection[Load], replicas: int) -> int:

@@ -136,6 +136,7 @@ class ReportResponse(Struct, frozen=True):
     """Of what the broker leads, with rough sizes."""
     held_bytes: int = 0
     free_bytes: int | None = None
+    """What the archive has too counts as free, and not as held."""
     processor_ms: int = 0
     """Processor time of its process so far."""
 

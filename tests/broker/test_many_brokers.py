@@ -152,6 +152,40 @@ def test_strangers_hear_from_the_hub_who_is_away_where_it_is_now_and_what_it_lea
         assert len(answer.brokers) == 12
 
 
+def test_other_voters_pass_on_the_news_of_brokers_that_the_hub_cannot_reach():
+    with World(12, partitions=4, config=KAFKA) as world:
+        cluster, hub, old = world.cluster, broker_name(world.metadata_leader()), world.leader(2)
+        for each in set(world.replica(old, 2).hosts.values()) - {old}:
+            cluster.network.cut(hub, broker_name(each))
+            cluster.network.break_connections(hub, broker_name(each))
+        cluster.kill_broker(old)
+        new, far = world.leader(2), world.broker(11)
+        world.loop.run_for(6.0)
+        assert far.leaders.find(world.topic_id, 2)[1] == new
+        assert far.alive_brokers() == cluster.brokers.keys()
+
+
+def test_the_name_of_a_deleted_topic_is_free_when_its_lost_broker_is_removed(monkeypatch):
+    monkeypatch.setattr("raftlog.broker.hosting.deleted_topics._GONE_S", 5.0)
+    with World(5, replication=1, partitions=5) as world:
+        mover = Reassignments(world.cluster, Policy(replace_after_ms=1000, brokers=0), set())
+        mover.run_controller()
+        world.cluster.cut_power(4)
+        world.loop.run_for(6.0)
+        ask(world.cluster, lambda admin: admin.delete_topic(TOPIC, 10.0))
+        world.until(lambda: 4 in mover.image.removed)
+        world.loop.run_for(1.0)
+        ask(world.cluster, lambda admin: admin.create_topic(TOPIC, 1, 1, None, False, 3.0))
+        mover.kill_controllers()
+
+
+def test_calm_heartbeats_keep_their_pace_with_an_odd_number_of_rounds(monkeypatch):
+    with World(8, partitions=16, config=BrokerConfig(heartbeat_ms=200)) as world:
+        world.loop.run_for(5.0)
+        sent = heartbeats(world, monkeypatch, 2.0)
+        assert {sent[pair] for pair in sent if frozenset(pair) in sharing(world) and max(pair) > 4} == {4}
+
+
 def test_all_keep_up_with_all_while_a_broker_of_an_earlier_release_is_there(monkeypatch):
     with closing(SimCluster(1, 8)) as cluster:
         cluster.level = 6

@@ -17,6 +17,7 @@ from raftlog.state.metadata_commands import (
     CompletePartition,
     CreateTopic,
     DeleteTopic,
+    SetReplication,
 )
 from tests.controller.test_reconcile import TOPIC_ID, drain, image, seen
 
@@ -111,6 +112,14 @@ def test_a_plan_is_made_at_once_when_a_broker_goes_and_is_worked_off():
             state._apply_command(CompletePartition(TOPIC_ID, action.index, altered.version))
     assert not list(state.replicas_on(3))
     assert 2 <= plans <= 3, "when it began to drain, and when that plan was carried out"
+
+
+def test_a_plan_ends_when_the_user_takes_a_lower_replication_factor_back():
+    state, agenda = large(), Agenda()
+    for factor, moves in ((2, 1000), (3, 0)):
+        state._apply_command(SetReplication(TOPIC_ID, factor))
+        look(agenda, state)
+        assert len(agenda.work().moves) == moves
 
 
 def test_an_observation_does_not_change_afterwards():

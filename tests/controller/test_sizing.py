@@ -96,6 +96,16 @@ def test_several_brokers_join_at_once_in_the_place_of_lost_ones():
     assert len(set(joins(Load(), 21))) == 9
 
 
+def test_the_loss_of_a_node_that_lasted_does_not_fill_spot_nodes_with_brokers():
+    state = image(5, (0, 1, 2))
+    nodes = {
+        f"n{each}": Node(f"n{each}", disks=frozenset({each}), is_transient=each > 2) for each in range(1, 5)
+    }
+    nodes |= {f"x{each}": Node(f"x{each}", is_transient=True) for each in range(995)}
+    actions = decide(state, seen(state, range(1, 5), nodes=nodes, gone={0}), 0, Policy())
+    assert sum(isinstance(action, JoinBroker) for action in actions) == 1
+
+
 def test_the_need_stays_the_same_while_new_brokers_get_their_share():
     before = needed_brokers([Load(80 * GB, 20 * GB)] * 30, 3000)
     assert before == 40

@@ -92,17 +92,28 @@ class DeletedTopics:
         """Broker -> up to which index it has applied the metadata, as it has said itself."""
         self._ended: dict[int, int] = {}
         """Broker -> index up to which the metadata were applied here when it was not running."""
+        self._removed_ms: dict[int, int] = {}
+        """Removed broker -> when it was last heard. Nobody listens for it any more."""
 
     # -- on this broker --------------------------------------------------------------------------------------
 
     def metadata_applied(self) -> None:
         """Take the replicas of deleted topics out of service. Called in the step that has applied newer
         metadata, so that nothing can be appended in between."""
+        self._note_removed()
         revision = self._host.image.deletion_revision
         if revision != self._seen:
             self._seen = revision
             for replica in list(self._replicas):
                 self.end_if_deleted(replica)
+
+    def _note_removed(self) -> None:
+        removed = self._host.image.removed
+        if len(removed) != len(self._removed_ms):
+            self._removed_ms = {each: self._heard_ms(each) for each in removed}
+
+    def _heard_ms(self, broker_id: int) -> int:
+        return self._removed_ms.get(broker_id) or self._last_heard_ms(broker_id)
 
     def end_if_deleted(self, replica: Endable) -> None:
         """Take a replica out of service if its topic was deleted."""
@@ -165,7 +176,7 @@ class DeletedTopics:
         return broker_id == self._host.broker_id or self._known.get(broker_id, 0) >= index
 
     def _is_gone(self, broker_id: int) -> bool:
-        return self._loop.time() - self._last_heard_ms(broker_id) / 1000 >= _GONE_S
+        return self._loop.time() - self._heard_ms(broker_id) / 1000 >= _GONE_S
 
     async def _ask(self, broker_id: int) -> None:
         """Find out how new a broker's metadata are, or that it does not run."""

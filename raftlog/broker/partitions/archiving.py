@@ -116,6 +116,15 @@ class PartitionArchiving:
         self._seen = newest.base_index, _size(newest)
         return newest.base_index != base_index or _size(newest) - size >= SEGMENT_BYTES_MIN
 
+    @property
+    def archived_bytes(self) -> int:
+        """Size of the segments whose records the archive has: they go when the disk needs their room."""
+        volumes = self._log.volumes.listed
+        last_index = volumes[-1].last_index if volumes and volumes[-1].is_archived else 0
+        return sum(
+            _size(each) for each in self._log.segments if each.sealed and each.last_index <= last_index
+        )
+
     async def find_spare(self) -> None:
         """Find out which segments this replica need not keep, because the archive has their records."""
         volumes = self._log.volumes.listed

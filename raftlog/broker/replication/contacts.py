@@ -51,7 +51,8 @@ class Contacts:
         leader: the broker that leads the metadata, if that is this one or is heard.
         is_hub: this broker tells all others what they cannot see themselves. That is the leader of the
             metadata, and every voter while there is none.
-        away: the brokers that the hub cannot reach.
+        unreached: the brokers that this one cannot reach, if it votes; else None.
+        missed: the brokers that the hub cannot reach, if this is another voter. It passes on their news.
         revision: grows when ``paces`` change.
     """
 
@@ -60,13 +61,18 @@ class Contacts:
         self.voters: frozenset[int] = frozenset()
         self.leader: int | None = None
         self.is_hub = False
-        self.away: frozenset[int] = frozenset()
+        self.unreached: frozenset[int] | None = None
+        self.missed: frozenset[int] = frozenset()
         self.revision = 0
         self._peers = peers
         self._own: Final = peers.local.broker_id
         self._timeout_ms: Final = config.election_timeout_ms
         self._metadata: Replica[MetadataState]
-        self._on_hub: Callable[[], None]
+        self._away: frozenset[int] = frozenset()
+        """The brokers that no voter reaches."""
+        self._pass_on: Callable[[Set[int] | None], None]
+        self._unreached_by: dict[int, frozenset[int]] = {}
+        """Voter -> whom it cannot reach, for those that are heard."""
         self._partners: Set[int] = frozenset()
         self._needs: dict[int, int] = {}
         self._asked: dict[int, int] = {}
@@ -79,9 +85,12 @@ class Contacts:
         self._sought_ms = 0
         self._sought = self._own
 
-    def follow(self, metadata: Replica[MetadataState], now_ms: int, on_hub: Callable[[], None]) -> None:
-        """Go by this replica of the metadata group. ``on_hub`` is called when this broker becomes a hub."""
-        self._metadata, self._on_hub, self._led_ms = metadata, on_hub, now_ms
+    def follow(
+        self, metadata: Replica[MetadataState], now_ms: int, pass_on: Callable[[Set[int] | None], None]
+    ) -> None:
+        """Go by this replica of the metadata group. ``pass_on`` is called when this broker begins to pass on
+        the news of some brokers, or of all (None)."""
+        self._metadata, self._pass_on, self._led_ms = metadata, pass_on, now_ms
         self._find_needs()
 
     # -- who -------------------------------------------------------------------------------------------------
@@ -157,14 +166,32 @@ class Contacts:
         unled_ms = now_ms - self._led_ms
         was_hub = self.is_hub
         self.is_hub = self.leader == self._own or (self._votes and unled_ms >= self._timeout_ms)
-        if self.is_hub:
-            self.away = frozenset(filter(self._peers.is_down, replica.machine.brokers))
-            if not was_hub:
-                self._on_hub()
+        if self.is_hub and not was_hub:
+            self._pass_on(None)
+        self._find_unreached()
         is_due = now_ms - max(self._led_ms, self._sought_ms) >= _SEEK_AFTER * self._timeout_ms
         if is_due and not any(map(is_heard, self.voters)):
             self._sought_ms = now_ms
             self._seek()
+
+    def _find_unreached(self) -> None:
+        before, self.unreached, self.missed = self.missed, None, frozenset()
+        if self._votes:
+            self.unreached = frozenset(filter(self._peers.is_down, self._metadata.machine.brokers))
+            if self.leader in self._unreached_by:
+                self.missed = self._unreached_by[self.leader] - self.unreached - {self._own}
+        said = [each for voter, each in self._unreached_by.items() if self._peers.is_up(voter)]
+        if said:
+            self._away = frozenset.intersection(*said)
+        if self.missed - before:
+            self._pass_on(self.missed - before)
+
+    def cannot_reach(self, broker_id: int, unreached: Collection[int] | None) -> None:
+        """What another broker says as a voter; None: it is none, or has become silent."""
+        if unreached is None:
+            self._unreached_by.pop(broker_id, None)
+        else:
+            self._unreached_by[broker_id] = frozenset(unreached)
 
     def _find_busy(self, now_ms: int, awake: Collection[Replica[Any]]) -> None:
         busy = self._partners
@@ -186,10 +213,10 @@ class Contacts:
             self._peers.visit(self._sought)
 
     def is_alive(self, broker_id: int) -> bool:
-        """Whether a broker can be reached: by this one if it has tried, else by the hub."""
+        """Whether a broker can be reached: by this one if it has tried, else by one of the voters."""
         peers = self._peers
         if peers.is_up(broker_id):
             return True
         if self.leader is None and broker_id in self.paces:
             return False
-        return not peers.is_down(broker_id) and broker_id not in self.away
+        return not peers.is_down(broker_id) and broker_id not in self._away

@@ -2,13 +2,14 @@
 
 A broker tells the *hub* what it has learned, and the hub tells all (``contacts.py`` says who that is). News
 are collected for a moment. Whoever connects says first all that it knows, and so does a new hub, so nothing
-is lost with a connection or with the hub before.
+is lost with a connection or with the hub before. If the hub cannot reach a broker, the other voters pass on
+that one's news.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import Final
 
 from raftlog.broker.replication.contacts import Contacts
@@ -54,7 +55,7 @@ class Gossip:
         else:
             self.learn(message.brokers)
         self._leaders.heard(broker_id, incarnation, message)
-        if self._contacts.is_hub and message.kafka is not None:
+        if message.kafka is not None and (self._contacts.is_hub or broker_id in self._contacts.missed):
             leads = self._leads.setdefault(broker_id, {})
             for topic_id, terms in message.leads.items():
                 leads.setdefault(topic_id, {}).update(terms)
@@ -69,10 +70,15 @@ class Gossip:
         if is_told and (others := self._leaders.describe_others()):
             self._peers.tell(broker_id, Addresses({}, relayed=others))
 
-    def became_hub(self) -> None:
-        """Tell all brokers all that the hub before may not have passed on."""
-        self._addresses = dict(self._peers.addresses)
-        self._leads = {broker_id: each.leads for broker_id, each in self._leaders.describe_others().items()}
+    def pass_on(self, broker_ids: Set[int] | None) -> None:
+        """Tell all brokers what is known of these (None: of all), which the hub may not have passed on."""
+        wanted = self._peers.addresses.keys() if broker_ids is None else broker_ids
+        self._addresses |= {
+            each: address for each, address in self._peers.addresses.items() if each in wanted
+        }
+        self._leads |= {
+            each: said.leads for each, said in self._leaders.describe_others().items() if each in wanted
+        }
         self._send_soon()
 
     def _send_soon(self) -> None:
@@ -85,7 +91,7 @@ class Gossip:
         contacts, peers = self._contacts, self._peers
         addresses, self._addresses = self._addresses, {}
         leads, self._leads = self._leads, {}
-        if contacts.is_hub:
+        if contacts.is_hub or contacts.missed:
             relayed: dict[int, Leads] = {each: self._leaders.relay(each, leads[each]) for each in leads}
             if addresses:
                 peers.tell_all(contacts.voters, Addresses(addresses))

@@ -172,7 +172,7 @@ class BrokerLiveness:
         self._since_ms: dict[int, int] = {}
         """Broker id -> since when it is a contact."""
         self._away: frozenset[int] | None = None
-        """What this broker says of others, as a hub."""
+        """What this broker says of others, as a voter."""
         self._untold: list[int] = []
         """Contacts that have not heard that yet."""
 
@@ -309,9 +309,9 @@ class BrokerLiveness:
         contacts.update(now_ms, self.is_heard, self._awake)
         if contacts.revision != self._revision:
             self._contacts_changed(now_ms)
-        away = contacts.away if contacts.is_hub else None
-        if away != self._away:
-            self._away, self._untold = away, [] if away is None else sorted(contacts.paces)
+        if contacts.unreached != self._away:
+            # Those that come back should be known at once, for which one voter is enough.
+            self._away, self._untold = contacts.unreached, sorted(contacts.paces) if contacts.is_hub else []
         self._round = (self._round + 1) % self._rounds
         due = self._due[self._round]
         if self._untold:
@@ -325,6 +325,7 @@ class BrokerLiveness:
             if heard.at_ms + heard.pause_ms <= last_ms and not heard.silent:
                 heard.silent = True
                 contacts.asked_for(broker_id, rpc.NEVER)
+                contacts.cannot_reach(broker_id, None)
                 self._wake_reliant(broker_id, now_ms)
 
     def _contacts_changed(self, now_ms: int) -> None:
@@ -334,7 +335,7 @@ class BrokerLiveness:
         self._due = [[] for _ in range(self._rounds)]
         for broker_id, pace in sorted(paces.items()):
             every = self._every[pace]
-            for due in self._due[broker_id % every :: every]:
+            for due in self._due[broker_id % (self._rounds // 2 if pace == rpc.CALMLY else every) :: every]:
                 due.append(broker_id)
 
     def greet(self, broker_id: int) -> None:
@@ -393,8 +394,7 @@ class BrokerLiveness:
             heard.unanswered = now, message.sent_ms
         contacts = self._contacts
         contacts.asked_for(broker_id, message.wanted if message.wanted in self._every else rpc.NEVER)
-        if message.away is not None and contacts.leader in (None, broker_id) and not contacts.is_hub:
-            contacts.away = frozenset(message.away)
+        contacts.cannot_reach(broker_id, message.away)
         if message.retired or heard.retired:
             retired = frozenset(message.retired)
             before, heard.retired = heard.retired, retired

@@ -12,6 +12,7 @@ import msgspec
 
 from raftlog.broker.hosting.host import CutMakerHost
 from raftlog.broker.hosting.replica_table import ReplicaTable
+from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import RaftlogError
 from raftlog.net.network import Runtime
 from raftlog.net.rpc import BrokerRow
@@ -90,12 +91,16 @@ class ControllerRequests:
             if replica is not own and replica.staged is not None
         ]
         digest = _digest(rows)
+        partitions = () if broker.archive is None else broker.replicas
+        spare = sum(
+            each.archiving.archived_bytes for each in partitions if isinstance(each, PartitionReplica)
+        )
         report = ReportResponse(
             self._describe(),
             [] if digest == request.known else rows,
             digest,
-            sum(replica.log.size_bytes for replica in broker.replicas),
-            self._free_bytes,
+            sum(replica.log.size_bytes for replica in broker.replicas) - spare,
+            None if self._free_bytes is None else self._free_bytes + spare,
             int(broker.runtime.processor_s() * 1000),
         )
         reply.ok(report)

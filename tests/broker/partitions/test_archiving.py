@@ -13,6 +13,7 @@ from raftlog.archive.volumes import volume_name
 from raftlog.broker.hosting import archive_upkeep, cut_maker
 from raftlog.broker.partitions import archiving
 from raftlog.errors import CorruptBatch, DamagedData, RaftlogError
+from raftlog.net.rpc_cluster import ReportRequest
 from simulator.bucket import SimBucket
 from simulator.disk import SimDisk
 from simulator.sim_cluster import broker_name
@@ -56,6 +57,17 @@ def test_a_topic_that_is_larger_than_what_replicas_keep_is_read_from_its_beginni
     host.cluster.kill_broker(host.leader_id or 0)
     host.wait(lambda: host.leader_id is not None)
     host.check()
+    host.close()
+
+
+def test_what_disks_keep_beside_the_archive_asks_for_no_more_brokers():
+    """They fill up with it, however many there are."""
+    host = Archived(1, local_retention_bytes=100 * SEGMENT_BYTES)
+    host.produce(100)
+    host.wait(lambda: host.leader.archiving.archived_bytes > host.leader.log.size_bytes - 2 * SEGMENT_BYTES)
+    broker = host.cluster.brokers[host.leader_id]
+    report, _ = host.cluster.run(broker.router.ask_here(ReportRequest()), node=broker_name(broker.broker_id))
+    assert report.held_bytes < 3 * SEGMENT_BYTES < host.leader.log.size_bytes
     host.close()
 
 
