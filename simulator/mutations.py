@@ -27,6 +27,8 @@ from simulator.mutations_queues import QUEUES
 from simulator.swarm import SEGMENT_BYTES_MIN, SMALL_UNCOMMITTED_LIMIT, Profile
 
 _MOVES: Final = {"brokers": 5, "replication": 3}
+_RECORDS_ALONE: Final = {"partitions": 3, "pipeline": None, "compacted": None, "total_loss": False}
+"""Quick runs, for bugs that few of them show."""
 _INTERVAL: Final = {
     "topic": {"segment_bytes": SEGMENT_BYTES_MIN, "flush": "interval", "flush_interval_ms": 5_000}
 }
@@ -279,7 +281,7 @@ MUTATIONS: Final = (
         "return recovered.amnesiac and any(",
         "return False and any(",
         ("power cut", "depose leader", "inbound partition"),
-        _INTERVAL,
+        _INTERVAL | _RECORDS_ALONE,
     ),
     Mutation(
         "acknowledgements count although the follower lost the entries",
@@ -287,7 +289,7 @@ MUTATIONS: Final = (
         "forgot = restarted  # it may",
         "forgot = False  # it may",
         ("power cut", "depose leader", "isolate", "disk stall"),
-        _INTERVAL,
+        _INTERVAL | _RECORDS_ALONE,
     ),
     Mutation(
         "replicas drop records above the log start",
@@ -319,7 +321,7 @@ MUTATIONS: Final = (
         "or prev_crc != before",
         "or False",
         ("misdirected write",),
-        {"partitions": 2, "large_values": 0.4},
+        _RECORDS_ALONE | {"partitions": 2, "large_values": 0.4},
     ),
     Mutation(
         "repair accepts bytes without proof",

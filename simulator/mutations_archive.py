@@ -36,14 +36,6 @@ ARCHIVING: Final = (
         _PROFILE,
     ),
     Mutation(
-        "volumes that are needed are removed with the others",
-        "raftlog.broker.partitions.volume_upkeep",
-        "if thing in found and thing not in needed:",
-        "if thing in found:",
-        ("store away",),
-        _PROFILE | {"topic": _TOPIC | {"retention_bytes": 256 << 10}},
-    ),
-    Mutation(
         "each broker that goes on from an archive names itself first",
         "raftlog.broker.bootstrap.archive_restore",
         "plan.cluster_id, plan.metadata_members)",

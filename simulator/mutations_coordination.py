@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from simulator.mutation import Mutation
 from simulator.pipeline_profile import PipelineProfile
@@ -25,10 +26,12 @@ _BUSY: Final = PipelineProfile(
 
 
 _PROFILE: Final = {"pipeline": _BUSY, "values": 20, "liveness": False}
+_FAR_APART: Final = _PROFILE | {"latency": (0.005, 0.04), "values": 5, "compacted": None, "total_loss": False}
+"""For bugs that need something to happen between a decision and its commit."""
 
 
-def _planted(name: str, module: str, old: str, new: str) -> Mutation:
-    return Mutation(name, module, old, new, _FAULTS, _PROFILE)
+def _planted(name: str, module: str, old: str, new: str, profile: Mapping[str, Any] = _PROFILE) -> Mutation:
+    return Mutation(name, module, old, new, _FAULTS, profile)
 
 
 COORDINATION: Final = (
@@ -49,6 +52,7 @@ COORDINATION: Final = (
         "raftlog.broker.requests.read_committed",
         "    stable = machine.last_stable_offset\n",
         "    stable = (replica.staged or machine).last_stable_offset\n",
+        _FAR_APART,
     ),
     _planted(
         "the end offset for read_committed ignores open transactions",
@@ -90,6 +94,7 @@ COORDINATION: Final = (
         "raftlog.broker.coordinators.group_offsets",
         "if pending and (request.partitions is None or not pending.isdisjoint(keys)):",
         "if False:",
+        _FAR_APART,
     ),
     _planted(
         "offsets of an aborted transaction are committed",
@@ -111,13 +116,14 @@ COORDINATION: Final = (
         "return 0 < order < self.order and",
         "return False and",
         _FAULTS,
-        _PROFILE | {"pipeline": replace(_BUSY, offset_committers=2)},
+        _FAR_APART | {"pipeline": replace(_BUSY, offset_committers=1, workers=1)},
     ),
     _planted(
         "any heartbeat of the current epoch releases partitions",
         "raftlog.broker.coordinators.group_coordinator",
         "elif request.member_epoch == member.epoch and request.revision == member.revision:",
         "elif request.member_epoch == member.epoch:",
+        _FAR_APART | {"pipeline": replace(_BUSY, partitions=3, workers=4)},
     ),
     _planted(
         "partitions that are being revoked are assigned to others",
@@ -131,11 +137,13 @@ COORDINATION: Final = (
         "all_partitions = tuple(dict.fromkeys((*old.partitions, *partitions)))",
         "all_partitions = tuple(partitions) or old.partitions",
     ),
-    _planted(
+    Mutation(
         "a coordinator answers before its decision is durable",
         "raftlog.broker.coordinators.transaction_replica",
         "        self.log_and_reply(staged, commands, answer, done)",
         "        self.log_and_reply(staged, commands, None, ignore_result)\n        done(answer, None)",
+        ("kill coordinator", "stale leader"),
+        _FAR_APART,
     ),
     _planted(
         "a late request to end a transaction ends the next one",
@@ -178,6 +186,7 @@ COORDINATION: Final = (
         "raftlog.broker.coordinators.transaction_coordinator",
         "        if old.phase is Phase.ONGOING:\n            cause",
         "        if False:\n            cause",
+        _FAR_APART | {"pipeline": replace(_BUSY, shares_ids=True, stall=0.3)},
     ),
     _planted(
         "a client writes before adding the partition to its transaction",

@@ -42,8 +42,8 @@ KAFKA: Final = (
         "        for call in [each for each in started if each.is_done]:\n"
         "            started.remove(call)\n"
         "            answers.extend(call.answer)\n",
-        ("clog", "slow link"),
-        _PROFILE | {"partitions": 3, "kafka": _BUSY, "pipeline": None},
+        ("disk stall", "slow link"),
+        _PROFILE | {"partitions": 9, "kafka": _BUSY, "pipeline": None, "latency": (0.001, 0.04)},
     ),
     Mutation(
         "a Produce request overtakes one that waits for room",

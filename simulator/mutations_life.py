@@ -159,6 +159,13 @@ LIFE: Final = (
         _OBJECTS,
     ),
     _bug(
+        "volumes that are needed are removed with the others",
+        "broker.partitions.volume_upkeep",
+        "if thing in found and thing not in needed:",
+        "if thing in found:",
+        _SHORT,
+    ),
+    _bug(
         "what is unneeded since when is only in memory",
         "broker.archiving.removal",
         'await self._archive.bucket.put(f"{name}{_UNNEEDED}{cuts.newest:016x}", b"")',
