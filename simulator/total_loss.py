@@ -27,6 +27,7 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 from raftlog import aio
@@ -42,6 +43,7 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.config import BrokerConfig
 from raftlog.errors import ConfigError, DamagedData, NotLeader, RaftlogError
 from raftlog.net.rpc_archive import ArchiveRequest
+from raftlog.record.gap import offsets_between
 from raftlog.state.metadata import MetadataState
 from raftlog.state.partition import PartitionState
 from raftlog.state.restored import restored_state
@@ -420,7 +422,7 @@ class TotalLoss:
                     f"position without result: {IN}/{partition} {positions[partition]}: {value!r}"
                 )
         offsets = [offset for _, offset, _ in await _read(log, SHORT)]
-        if offsets != list(range(offsets[0], offsets[-1] + 1) if offsets else []):
+        if any(offsets_between(*pair) != 1 for pair in pairwise(offsets)):
             raise Violation(f"lost records: {SHORT} has {offsets}")
         await log.close()
         self._counts["transactions restored"] += sum(not feed.is_lost for feed in self._feeds)

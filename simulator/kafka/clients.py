@@ -95,6 +95,8 @@ class KafkaClients:
         self._random = rng
         self._invariants = KafkaInvariants(cluster.invariants)
         self._incarnations: Counter[str] = Counter()
+        self._mixed_turns: Counter[str] = Counter()
+        """Group -> how many members it has had: they speak the two protocols in turn."""
         self._members: dict[str, GroupMember] = {}
         """Node -> its member of a group."""
         self._transactional = TransactionalClients(
@@ -305,7 +307,8 @@ class KafkaClients:
         can_be_assigned = "consumer_group_heartbeat" in client.kind.versions
         if index in self._profile.mixed and can_be_assigned:
             self._invariants.mixed_groups.add(group)
-            is_assigned = rng.random() < 0.5
+            self._mixed_turns[group] += 1
+            is_assigned = self._mixed_turns[group] % 2 == 1
         if is_assigned and can_be_assigned:
             static = node if node.endswith("0") else None
             self._members[node] = ConsumerMember(client, group, topic, static)

@@ -88,6 +88,7 @@ def test_no_time_passes_between_the_choice_of_a_quorum_and_the_end_of_the_others
         workload.close()
 
 
+@pytest.mark.slow
 def test_a_leader_that_gets_its_place_back_is_calm() -> None:
     """Found by seed 8000158: a clog that outlived the faults cost a leader its place, and the controller gave
     it back while elections were counted."""

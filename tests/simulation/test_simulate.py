@@ -156,7 +156,7 @@ def test_another_failure_is_not_taken_for_the_same(monkeypatch: pytest.MonkeyPat
 def test_a_seed_means_one_profile_and_seeds_differ() -> None:
     assert draw(3) == draw(3)
     profiles = [draw(seed) for seed in range(60)]
-    assert {profile.brokers for profile in profiles} == {1, 3, 4, 5}
+    assert {profile.brokers for profile in profiles} == {1, 3, 4, 5, 12, 30}
     assert {True, False} == {profile.liveness for profile in profiles}
     assert all(any(kind in profile.weights for profile in profiles) for kind in FAULTS)
 

@@ -29,8 +29,6 @@ from simulator.workload import Workload
 SEEDS = (1, 5, 6, 8, 9, 11, 15, 35, 46)
 """Short ones with all kinds of faults. `make simulate` runs 500, and checks that what they were to meet, they
 met."""
-REPAIRED_SEED = 8
-"""One of them, in which brokers repair damaged files."""
 SEEDS_TWICE = (5, 6, 35)
 CANARY_SEEDS_MAX = 40
 
@@ -51,7 +49,12 @@ def test_promises_hold(seed: int) -> None:
     enough = result.profile.values // 2
     assert result.counts["sends ok"] >= enough, "the faults left next to nothing to check"
     assert result.counts["records polled"], "nobody consumed"
-    assert seed != REPAIRED_SEED or result.counts["repairs"]
+
+
+def test_brokers_repair_damaged_files():
+    result = run_once(Profile(1, values=60, large_values=0.4, fault_count=8, weights={"bit rot": 1.0}))
+    assert result.verdict is Verdict.GOOD, result.text
+    assert result.counts["repairs"]
 
 
 def test_a_seed_repeats_its_run() -> None:

@@ -120,7 +120,7 @@ class ClusterClient:
         self.metadata_age_s = METADATA_AGE_S
         self.last_error: RaftlogError | None = None
         """The last error because of which no broker could be reached."""
-        self.leaderless = Leaderless()
+        self.leaderless = Leaderless(bootstrap.name)
         self._unanswered: set[int] = set()
         """Brokers of a large cluster that were asked for leaders."""
         self._seekers: dict[PartitionView, list[asyncio.Future[RpcConnection]]] = {}

@@ -68,9 +68,14 @@ def consent(topic: str, cluster: str | None = None) -> str:
 
 
 class Leaderless:
-    """Finds out why partitions have had no leader for some seconds."""
+    """Finds out why partitions have had no leader for some seconds.
 
-    def __init__(self) -> None:
+    Args:
+        cluster: its name, for commands that are advised.
+    """
+
+    def __init__(self, cluster: str) -> None:
+        self._cluster = None if cluster in ("", "default") else cluster
         self._since: dict[PartitionView, float] = {}
         self._asked_at = 0.0
         self._stuck: dict[PartitionView, str] = {}
@@ -112,7 +117,7 @@ class Leaderless:
             if not view.topic_id:
                 why = _without_voters(statuses)
             elif lost_power(view.replicas, faults.get((view.topic, view.index), {})):
-                why = f"{CAUSE}; {consent(view.topic)} lets it go on with what is left"
+                why = f"{CAUSE}; {consent(view.topic, self._cluster)} lets it go on with what is left"
             if why and why != self.why(view):
                 log.warning("%s has no leader: %s", view, why)
             self._stuck[view] = why

@@ -56,7 +56,7 @@ def test_it_can_be_allowed_when_a_partition_has_no_leader_already() -> None:
         host.cluster.start_broker(broker_id)
     host.loop.run_for(90.0)
     assert host.leader_id is None
-    command = f"`raftlog topics alter {TOPIC} --config unclean_leader_election=true`"
+    command = f"`raftlog topics alter {TOPIC} --config unclean_leader_election=true --cluster sim`"
 
     async def allow() -> None:
         client = host.client("operator")
