@@ -70,6 +70,7 @@ class Contacts:
         self._metadata: Replica[MetadataState]
         self._away: frozenset[int] = frozenset()
         """The brokers that no voter reaches."""
+        self._unreached_for: tuple[object, ...] = ()
         self._pass_on: Callable[[Set[int] | None], None]
         self._unreached_by: dict[int, frozenset[int]] = {}
         """Voter -> whom it cannot reach, for those that are heard."""
@@ -168,7 +169,10 @@ class Contacts:
         self.is_hub = self.leader == self._own or (self._votes and unled_ms >= self._timeout_ms)
         if self.is_hub and not was_hub:
             self._pass_on(None)
-        self._find_unreached()
+        known = self._seen, self._peers.revision, self.leader
+        if known != self._unreached_for:
+            self._unreached_for = known
+            self._find_unreached()
         is_due = now_ms - max(self._led_ms, self._sought_ms) >= _SEEK_AFTER * self._timeout_ms
         if is_due and not any(map(is_heard, self.voters)):
             self._sought_ms = now_ms
@@ -188,10 +192,13 @@ class Contacts:
 
     def cannot_reach(self, broker_id: int, unreached: Collection[int] | None) -> None:
         """What another broker says as a voter; None: it is none, or has become silent."""
-        if unreached is None:
-            self._unreached_by.pop(broker_id, None)
-        else:
-            self._unreached_by[broker_id] = frozenset(unreached)
+        said = None if unreached is None else frozenset(unreached)
+        if said != self._unreached_by.get(broker_id):
+            self._unreached_for = ()
+            if said is None:
+                del self._unreached_by[broker_id]
+            else:
+                self._unreached_by[broker_id] = said
 
     def _find_busy(self, now_ms: int, awake: Collection[Replica[Any]]) -> None:
         busy = self._partners

@@ -103,6 +103,7 @@ class Peers:
 
     Attributes:
         addresses: where each known broker is, this one included.
+        revision: grows when :meth:`is_up` or :meth:`is_down` may have changed for some broker.
     """
 
     def __init__(
@@ -132,6 +133,7 @@ class Peers:
         self._is_flush_due = False
         self._gone: set[int] = set()
         self._closed = False
+        self.revision = 0
         self.addresses: dict[int, Address] = {}
 
     # -- addresses -------------------------------------------------------------------------------------------
@@ -146,6 +148,7 @@ class Peers:
         }
         if news:
             self.addresses.update(news)
+            self.revision += 1
             for broker_id in news:
                 if broker_id in self._kept or broker_id in self._links:
                     self._dial(broker_id)
@@ -200,6 +203,7 @@ class Peers:
 
     def _drop(self, broker_id: int) -> bool:
         """End a link. Returns False if there is none."""
+        self.revision += 1
         self._used_s.pop(broker_id, None)
         link = self._links.pop(broker_id, None)
         if link is None or link.task is None:
@@ -351,6 +355,7 @@ class Peers:
                     "broker %d cannot reach broker %d: %s", self.local.broker_id, link.broker_id, error
                 )
                 link.tried.set()
+                self.revision += 1
                 if link.is_changing:
                     link.is_changing = False
                     self._on_down(link.broker_id)
@@ -367,6 +372,7 @@ class Peers:
             link.is_changing = False
             link.control, link.bulk = control, bulk
             link.tried.set()
+            self.revision += 1
             incarnation = control.peer.incarnation
             restarted, link.incarnation = incarnation != link.incarnation, incarnation
             self._on_up(link.broker_id, incarnation if restarted else None)
@@ -374,6 +380,7 @@ class Peers:
                 await down.wait()
             finally:
                 link.control = link.bulk = None
+                self.revision += 1
                 link.control_out, link.bulk_out, link.told = [], [], []
                 control.close()
                 bulk.close()
