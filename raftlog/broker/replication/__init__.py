@@ -6,7 +6,8 @@ change the group's configuration (``reconfiguration.py``), send and install snap
 brings the state machine back after a restart. ``host.py`` says what they need of the broker.
 
 ``scheduler.py`` processes all marked replicas together. ``liveness.py`` ticks those that are awake, and
-exchanges heartbeats between brokers. ``peers.py`` keeps the connections to other brokers.
+exchanges heartbeats between brokers. ``peers.py`` keeps the connections to other brokers,
+``contacts.py`` says to which ones, and ``gossip.py`` how news reach the rest.
 ``leader_table.py`` knows who leads what, and ``leader_router.py`` sends requests there.
 
 Of the rest of ``broker`` it imports only ``archiving``.
