@@ -72,7 +72,7 @@ class Queue(Handle):
         return self._producer
 
     def __aiter__(self) -> AsyncIterator[Task]:
-        """Task after task, for ever; ends when the queue is closed."""
+        """Task after task, for ever; ends when the queue is stopped or closed."""
         self._check_open()
         return Tasks(self)
 
@@ -86,12 +86,23 @@ class Queue(Handle):
             return []
         taker, deadline = Taker(worker, count), Deadline(seconds, asyncio.get_running_loop().time)
         await self._wait(taker, seconds)
-        while not taker.chunk.tasks and not deadline.over():  # the topic is another one now
+        while not (taker.chunk.tasks or deadline.over() or self.is_stopped):  # the topic is another one now
             await self._wait(taker, deadline.left())
+        if self.is_stopped:
+            return []
         chunk = taker.chunk
         tasks = [task for task in chunk.tasks if not task.is_lost and self._core.prepare(task)]
         chunk.at = len(chunk.tasks)
         return tasks
+
+    def stop(self) -> None:
+        """As :meth:`raftlog.Queue.stop`. It is not awaited."""
+        self._core.stop()
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether :meth:`stop` was called."""
+        return self._core.is_stopped
 
     async def _wait(self, taker: Taker, timeout: float | None) -> None:
         """Wait until the taker has tasks."""
@@ -186,11 +197,14 @@ class Tasks(AsyncIterator[Task]):
         queue = self._queue
         if self._taker is None:
             try:
-                self._taker = Taker(await queue._core.worker())
+                worker = await queue._core.worker_within(None)
             except Closed:
-                raise StopAsyncIteration from None
+                worker = None
+            if worker is None:
+                raise StopAsyncIteration
+            self._taker = Taker(worker)
         taker = self._taker
-        while True:
+        while not queue._core.is_stopped:
             chunk, clock = taker.chunk, asyncio.get_running_loop().time
             if not chunk.at:
                 taker.began_at = clock()
@@ -203,7 +217,8 @@ class Tasks(AsyncIterator[Task]):
             try:
                 await queue._wait(taker, None)
             except Closed:
-                raise StopAsyncIteration from None
+                break
+        raise StopAsyncIteration
 
 
 async def flush_within(core: QueueCore, timeout: float | None) -> None:

@@ -102,15 +102,17 @@ class Queue(IoHandle[QueueCore]):
         return self._producer
 
     def __iter__(self) -> Iterator[Task]:
-        """Task after task, for ever; ends when the queue is closed. Each thread has its own iterator."""
+        """Task after task, for ever; ends when the queue is stopped or closed. Each thread has its own
+        iterator."""
         self._check_open()
         try:
-            return Tasks(self)
+            worker = self._begin()
         except Closed:  # while it waited for brokers
-            return iter(())
+            worker = None
+        return iter(()) if worker is None else Tasks(self, worker)
 
     def take(self, count: int = 1, timeout: float | None = None) -> list[Task]:
-        """Return tasks as soon as there are any.
+        """Return tasks as soon as there are any; none once the queue is stopped.
 
         Args:
             count: at most so many.
@@ -130,7 +132,7 @@ class Queue(IoHandle[QueueCore]):
                 return []
             taker = self._takers.own = Taker(worker, 1)
         taker.room = check_count(count, "count")
-        while True:
+        while not self._core.is_stopped:
             chunk = taker.chunk
             at, all_tasks = chunk.at, chunk.tasks
             tasks = all_tasks[at : at + count]
@@ -146,9 +148,25 @@ class Queue(IoHandle[QueueCore]):
             if deadline.over():
                 return []
             self._wait(taker, deadline.left())
+        self._takers.own = None  # what it was about to begin goes back, too
+        return []
+
+    def stop(self) -> None:
+        """Begin no more tasks, for good: iterations and :meth:`take` end, and what this process has fetched
+        ahead goes to others at once, with no attempt counted. Tasks that have begun are ended as usual, and
+        all else that the queue does still works.
+
+        This does not wait. Any thread may call it, and a signal handler, also when the queue is closed.
+        """
+        self._core.stop()
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether :meth:`stop` was called."""
+        return self._core.is_stopped
 
     def _begin(self, timeout: float | None = None) -> Worker | None:
-        """The worker; None: the brokers have not answered in time."""
+        """The worker; None: the brokers have not answered in time, or the queue is stopped."""
         if self._worker is None or self._worker.is_outdated:
             self._worker = self._io.call(self._core.worker_within(timeout))
         return self._worker
@@ -265,21 +283,21 @@ class Tasks(Iterator[Task]):
 
     __slots__ = ("_prepares", "_queue", "_taker")
 
-    def __init__(self, queue: Queue) -> None:
+    def __init__(self, queue: Queue, worker: Worker) -> None:
         self._queue = queue
         self._prepares = queue._core.config.serde is not None
-        self._taker = Taker(queue._worker or queue._io.call(queue._core.worker()))
+        self._taker = Taker(worker)
 
     def __next__(self) -> Task:
-        queue, taker = self._queue, self._taker
-        while queue._usable:
+        queue, taker, core = self._queue, self._taker, self._queue._core
+        while queue._usable and not core.is_stopped:
             chunk = taker.chunk
             at, tasks = chunk.at, chunk.tasks
             if at < len(tasks):
                 if not at:
                     taker.began_at = monotonic()
                 task = tasks[at]
-                if task.is_lost or (self._prepares and not queue._core.prepare(task)):
+                if task.is_lost or (self._prepares and not core.prepare(task)):
                     chunk.at = at + 1
                     continue
                 if chunk.at == at:  # else a signal handler has taken it

@@ -142,6 +142,9 @@ class QueueCore:
         self._has_warned = False
         self._refusal: PermissionDenied | None = None
         """Why a task could not end, until somebody has flushed."""
+        self.is_stopped = False
+        """Whether this process begins no more tasks."""
+        self._awaiting_worker: set[asyncio.Timeout] = set()
         self._is_closed = False
         self._is_inherited = False
         """Through a fork: this is the parent process's."""
@@ -253,11 +256,33 @@ class QueueCore:
         return self._worker
 
     async def worker_within(self, timeout: float | None) -> Worker | None:
-        """As :meth:`worker`; None: not within so many seconds, and :data:`OPEN_S` at least."""
+        """As :meth:`worker`; None: not within so many seconds, and :data:`OPEN_S` at least; or the queue
+        is stopped."""
+        if self.is_stopped:
+            return None
         with suppress(TimeoutError):
-            async with asyncio.timeout(None if timeout is None else max(timeout, OPEN_S)):
-                return await self.worker()
+            async with asyncio.timeout(None if timeout is None else max(timeout, OPEN_S)) as waiting:
+                self._awaiting_worker.add(waiting)
+                try:
+                    worker = await self.worker()
+                finally:
+                    self._awaiting_worker.discard(waiting)
+                return None if self.is_stopped else worker
         return None
+
+    def stop(self) -> None:
+        """Begin no more tasks. Any thread may call this, between any two lines."""
+        self.is_stopped = True
+        if not (self._is_closed or self._is_inherited):
+            self._call_soon(self._stop)
+
+    def _stop(self) -> None:
+        for waiting in self._awaiting_worker:
+            if not waiting.expired():
+                waiting.reschedule(asyncio.get_running_loop().time())
+        if self._worker is not None and not self._is_closed:
+            self._worker.stop()
+            self._acknowledgements.send()
 
     def _is_outage(self, error: BaseException) -> bool:
         if is_retriable(error):

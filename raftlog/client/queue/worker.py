@@ -282,6 +282,7 @@ class Worker:
         self._turn = 0
         self._failures = 0
         self._is_closed = False
+        self._is_stopped = False
         self._is_full = False
         self._has_warned = False
         self._pause: asyncio.TimerHandle | None = None
@@ -301,6 +302,9 @@ class Worker:
             return
         if self._is_closed:
             taker.error = Closed("the queue is closed")
+            taker.tell()
+            return
+        if self._is_stopped:
             taker.tell()
             return
         taker._worker = self  # it may come from that of a former topic
@@ -343,6 +347,17 @@ class Worker:
             self._hand_out()
             self._give_back_surplus()
             self.update()
+
+    def stop(self) -> None:
+        """Take no more tasks, and give back those that are not begun. Whoever waits is woken without any."""
+        self._is_stopped = True
+        for taker in filter(None, (each() for each in list(self._takers))):
+            self._keep(taker.chunk.take_back())
+        waiting, self._waiting = self._waiting, {}
+        for taker in waiting:
+            taker.tell()
+        self._give_back_surplus()
+        self.update()
 
     def _hand_out(self) -> None:
         if self._is_full:
@@ -389,13 +404,13 @@ class Worker:
     def _room(self) -> int:
         """How many more tasks this process wants. If one may have killed its last worker, it gets no company
         that is not needed at once."""
-        if self._is_full:
+        if self._is_full or self._is_stopped:
             return -len(self._ready)
         wanted = sum(taker.room for taker in self._waiting)
         return wanted + self._ahead() - len(self._ready)
 
     def _ahead(self) -> int:
-        if self._suspects or self._is_full:
+        if self._suspects or self._is_full or self._is_stopped:
             return 0
         ahead = 0
         for each in list(self._takers):
