@@ -45,7 +45,7 @@ from raftlog.client.processing.aio_processing import AioProcessing as Processing
 from raftlog.client.processing.process_loop import describe_work
 from raftlog.client.producer.core import ProducerCore
 from raftlog.client.queue.aio_queue import Queue
-from raftlog.client.queue.process_loop import loop_for
+from raftlog.client.queue.task_source import loop_for
 from raftlog.client.runs import RETENTION_MS
 from raftlog.client.runs.aio_run import Run
 from raftlog.client.settings import (

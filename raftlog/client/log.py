@@ -210,7 +210,7 @@ class Log(BlockingMethods):
     def _start_work(self, work: Work, fn: Callable[[Record], Any]) -> Processing:
         """Start one worker in this process."""
         from raftlog.client.processing.thread_processing import ThreadProcessing
-        from raftlog.client.queue.process_loop import loop_for
+        from raftlog.client.queue.task_source import loop_for
 
         client = self._connected()
         processing = ThreadProcessing(self, client, work, fn, loop_for)
