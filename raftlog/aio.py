@@ -45,7 +45,7 @@ from raftlog.client.processing.aio_processing import AioProcessing as Processing
 from raftlog.client.processing.process_loop import describe_work
 from raftlog.client.producer.core import ProducerCore
 from raftlog.client.queue.aio_queue import Queue
-from raftlog.client.queue.task_source import loop_for
+from raftlog.client.queue.task_source import source_for
 from raftlog.client.runs import RETENTION_MS
 from raftlog.client.runs.aio_run import Run
 from raftlog.client.settings import (
@@ -248,7 +248,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, TransactionMethods, Security
                 f"workers={workers}: raftlog.aio has one worker, on its own loop; use raftlog.Log for more"
             )
         work = describe_work(source, sink, group, fn, until, settings)
-        processing = Processing(self._connected(), work, fn, loop_for)
+        processing = Processing(self._connected(), work, fn, source_for)
         self._on_loop().handles.append(processing)
         return processing
 

@@ -210,10 +210,10 @@ class Log(BlockingMethods):
     def _start_work(self, work: Work, fn: Callable[[Record], Any]) -> Processing:
         """Start one worker in this process."""
         from raftlog.client.processing.thread_processing import ThreadProcessing
-        from raftlog.client.queue.task_source import loop_for
+        from raftlog.client.queue.task_source import source_for
 
         client = self._connected()
-        processing = ThreadProcessing(self, client, work, fn, loop_for)
+        processing = ThreadProcessing(self, client, work, fn, source_for)
         client.handles.add(processing)
         return processing
 

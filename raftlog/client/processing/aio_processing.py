@@ -12,7 +12,8 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import leaving
 from raftlog.client.processing.outcome import STOP_S, log_failure, outcome
 from raftlog.client.processing.output import await_all
-from raftlog.client.processing.process_loop import Call, ProcessLoop
+from raftlog.client.processing.process_loop import ProcessLoop
+from raftlog.client.processing.source import MakeSource
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.errors import RequestTimeout
 from raftlog.record.types import Record
@@ -26,7 +27,7 @@ class AioProcessing:
         work: what the loop is to do.
         function: called with one record at a time. It may be asynchronous. If it is not, it is called on the
             event loop, and should be short.
-        make_loop: makes the loop.
+        make_source: makes the source of its records.
     """
 
     def __init__(
@@ -34,9 +35,9 @@ class AioProcessing:
         cluster: ClusterClient,
         work: Work,
         function: Callable[[Record], Any],
-        make_loop: Callable[[ClusterClient, Work, Call], ProcessLoop] = ProcessLoop,
+        make_source: MakeSource,
     ) -> None:
-        self._loop = make_loop(cluster, work, partial(await_all, function))
+        self._loop = ProcessLoop(cluster, work, make_source(cluster, work), partial(await_all, function))
         self._run = asyncio.get_running_loop().create_task(self._loop.run())
 
     @property

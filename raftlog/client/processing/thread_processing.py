@@ -5,14 +5,14 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 
-from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.process_client import ProcessClient
 from raftlog.client.processing.outcome import STOP_S, Processing, outcome
 from raftlog.client.processing.output import Called, Function, call_all
-from raftlog.client.processing.process_loop import Call, ProcessLoop
+from raftlog.client.processing.process_loop import ProcessLoop
+from raftlog.client.processing.source import MakeSource
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.errors import Closed, RequestTimeout
 from raftlog.record.types import Record
@@ -29,7 +29,7 @@ class ThreadProcessing(Processing):
         client: the Log's client in this process.
         work: what the loop is to do.
         function: called with one record at a time.
-        make_loop: makes the loop.
+        make_source: makes the source of its records.
     """
 
     def __init__(
@@ -38,12 +38,13 @@ class ThreadProcessing(Processing):
         client: ProcessClient,
         work: Work,
         function: Function,
-        make_loop: Callable[[ClusterClient, Work, Call], ProcessLoop] = ProcessLoop,
+        make_source: MakeSource,
     ) -> None:
         self._owner = owner
         self._io = client.io
         self._executor = concurrent.futures.ThreadPoolExecutor(1, f"raftlog-{work.group}")
-        self._loop = make_loop(client.cluster, work, partial(self._call, function))
+        source = make_source(client.cluster, work)
+        self._loop = ProcessLoop(client.cluster, work, source, partial(self._call, function))
         self._run = asyncio.run_coroutine_threadsafe(self._loop.run(), client.io.loop)
         _running.add(self)
         self._run.add_done_callback(self._forget)

@@ -1,0 +1,102 @@
+"""The source of ``log.process`` whose workers share partitions: a consumer in a group."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AsyncExitStack
+
+from raftlog.client.aio.consumer import Consumer
+from raftlog.client.aio.producer import Producer
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.processing.source import POLL_S, Refused
+from raftlog.client.processing.transformer import Item, Transformer
+from raftlog.client.processing.work import Work
+from raftlog.record.types import Record, TopicPartition
+
+
+class PartitionSource:
+    """A :class:`~raftlog.client.processing.source.Source` that finishes records by committing positions."""
+
+    def __init__(self, cluster: ClusterClient, work: Work) -> None:
+        self._cluster = cluster
+        self._work = work
+        self._config = work.config
+        self._consumer: Consumer
+        self._given_up: set[TopicPartition] = set()
+        """Partitions that this worker has given up since the last poll."""
+        self._committed: dict[TopicPartition, tuple[int, int]] = {}
+        """The positions that transactions of this worker have committed, of the partitions that it has had
+        since. They need not be committed again."""
+        self._staged: dict[TopicPartition, tuple[int, int]] = {}
+        """Those of the newest transaction."""
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        """See the protocol."""
+        work = self._work
+        config = work.consumer_config(on_revoked=self._give_up, on_lost=self._give_up)
+        self._consumer = await stack.enter_async_context(Consumer(self._cluster, work.source, config))
+        if work.until_end:
+            core = self._consumer._core
+            core.poll_stop_offsets = await core.assignment.end_offsets()
+
+    def _give_up(self, partitions: Sequence[TopicPartition]) -> None:
+        self._given_up.update(partitions)
+        for each in partitions:
+            self._committed.pop(each, None)
+
+    async def take(self) -> list[Record]:
+        """The next batch: the records that are there, and those that come within ``batch_ms``."""
+        config = self._config
+        records = await self._poll(POLL_S, config.batch_records)
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + config.batch_ms / 1000
+        while records and len(records) < config.batch_records and clock() < deadline:
+            if sum(len(each.value or b"") for each in records) >= config.batch_bytes:
+                break
+            more = await self._poll(deadline - clock(), config.batch_records - len(records))
+            if (
+                self._given_up and config.semantics != "at-most-once"
+            ):  # the partition's next member reads them
+                records = [each for each in records if (each.topic, each.partition) not in self._given_up]
+            records += more
+        return records
+
+    async def _poll(self, timeout: float, records_max: int) -> list[Record]:
+        self._given_up.clear()
+        return await self._consumer.poll(max(timeout, 0.0), records_max)
+
+    async def transform(
+        self, records: list[Record], transformer: Transformer
+    ) -> AsyncGenerator[list[Item[Record]], None]:
+        """All at once: the positions are behind the whole batch."""
+        items = [Item(record) for record in records]
+        await transformer.transform(items)
+        yield items
+
+    async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> Refused | None:
+        """Records of partitions have none."""
+        return None
+
+    def finish_in(self, producer: Producer, done: Sequence[Item[Record]]) -> None:
+        """The positions are staged with the commit itself: the consumer is not polled before that."""
+        positions = self._consumer.positions_for_commit()
+        self._staged = {each: at for each, at in positions.items() if self._committed.get(each) != at}
+        producer._manager.stage(self._consumer.member, self._staged)
+
+    async def finish(self, done: Sequence[Item[Record]]) -> None:
+        """See the protocol."""
+        if self._config.semantics == "exactly-once":
+            self._committed |= self._staged
+        elif self._config.semantics == "at-least-once":
+            await self._consumer.commit()
+
+    async def give_back(self, left: Sequence[Item[Record]], pause_s: float) -> None:
+        """Go back to the committed positions."""
+        await asyncio.sleep(pause_s)
+        if self._config.semantics != "at-most-once":
+            await self._consumer.seek_to_committed()
+
+    async def is_over(self) -> bool:
+        """See the protocol."""
+        return self._consumer._core.all_stopped()

@@ -1,0 +1,108 @@
+"""From records to outputs: calls the function of ``log.process``, again if it raises, and makes dead
+letters."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any, Final, Generic, TypeAlias, TypeVar
+
+from raftlog.client.cluster.retry import BACKOFF
+from raftlog.client.processing.dead_letters import dead_letter, text_of, topic_for
+from raftlog.client.processing.output import Called
+from raftlog.client.processing.work import Output, ProcessStats, Work
+from raftlog.record.types import Record
+
+log = logging.getLogger("raftlog.client")
+
+RecordT = TypeVar("RecordT", bound=Record)
+
+LOGGED_MAX: Final = 10
+"""So many dead letters of a worker get a log line each. After them the 100th, the 1000th and so on do: if
+each record fails, there may be millions."""
+Call: TypeAlias = Callable[[Iterable[Record], list[Called]], Awaitable[None]]
+
+
+@dataclass(slots=True)
+class Item(Generic[RecordT]):
+    """One record, and its outputs."""
+
+    record: RecordT
+    outputs: list[Output] = field(default_factory=list)
+    is_dead: bool = False
+    is_sent: bool = False
+    """Its outputs were handed to the producer. Without a transaction that cannot be undone."""
+
+
+class Transformer:
+    """One worker's calls of the function.
+
+    Args:
+        work: what to do.
+        call: calls the user's function for records one after another, and returns when it has raised for one.
+            Adds what came of each to a list.
+        stats: where retries are counted.
+        random: for pauses.
+    """
+
+    def __init__(self, work: Work, call: Call, stats: ProcessStats, random: Random) -> None:
+        self.call: Final = call
+        self._work = work
+        self._config = work.config
+        self._stats = stats
+        self._random = random
+        self._dead = 0
+        """How many records have become dead letters."""
+
+    async def transform(self, items: Sequence[Item[Any]]) -> None:
+        """Call the function for every record. If it raises, call it again, until it has raised too often."""
+        done, attempts = 0, 0
+        while done < len(items):
+            called: list[Called] = []
+            await self.call([item.record for item in items[done:]], called)
+            done, attempts = self.note(items, done, called, attempts)
+            if attempts:
+                await self.pause(attempts)
+
+    def note(
+        self, items: Sequence[Item[Any]], done: int, called: list[Called], attempts: int
+    ) -> tuple[int, int]:
+        """Note what came of the calls for the records behind the first ``done`` ones, of which the next has
+        failed ``attempts`` times. Returns both numbers anew."""
+        for each in called:
+            item = items[done]
+            if isinstance(each, BaseException):
+                attempts += 1
+                if attempts <= self._config.retries:
+                    break
+                self.make_dead_letter(item, each, attempts)
+            else:
+                item.outputs = each
+            done, attempts = done + 1, 0
+        return done, attempts
+
+    async def pause(self, attempts: int) -> None:
+        """Wait before the function is called again for the same record."""
+        self._stats.retries += 1
+        await asyncio.sleep(BACKOFF.delay(attempts, self._random))
+
+    def make_dead_letter(self, item: Item[Any], error: BaseException, attempts: int) -> None:
+        """Make the record a dead letter, with headers that say why."""
+        record = item.record
+        self._dead += 1
+        if self._dead <= LOGGED_MAX or str(self._dead).strip("0") == "1":
+            log.warning(
+                "group %s: %s[%d] offset %d becomes a dead letter%s: %s",
+                self._work.group,
+                record.topic,
+                record.partition,
+                record.offset,
+                f", number {self._dead} of this worker" if self._dead > LOGGED_MAX else "",
+                text_of(error),
+            )
+        topic = self._config.dead_letters or topic_for(record.topic)
+        item.is_dead = True
+        item.outputs = [dead_letter(record, topic, self._work.group, error, attempts)]
