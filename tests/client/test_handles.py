@@ -599,6 +599,7 @@ def test_waiting_is_awaiting_and_nothing_else_is() -> None:
         "queue",
     }
     plain |= {"process", "member", "positions_for_commit", "transport", "run", "finished"}
+    plain |= {"stop", "is_stopped"}
     for cls in (aio.Log, aio.Producer, aio.Transaction, aio.Consumer, aio.Queue, aio.Run):
         for name in surface(cls):
             assert inspect.iscoroutinefunction(getattr(cls, name)) == (name not in plain), (cls, name)
