@@ -341,7 +341,7 @@ class Log(BlockingMethods):
     def __del__(self) -> None:
         client = getattr(self, "_clients", {}).get(os.getpid())
         if client is not None:
-            client.io.spawn(client.cluster.close())
+            client.close_soon()
 
     def _connected(self) -> ProcessClient:
         if self._closed:

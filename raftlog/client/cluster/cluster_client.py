@@ -20,6 +20,7 @@ import msgspec
 
 from raftlog.client.cluster.arguments import check_request
 from raftlog.client.cluster.connections import Bootstrap, Connections
+from raftlog.client.cluster.dependents import Dependents
 from raftlog.client.cluster.leaderless import Leaderless
 from raftlog.client.cluster.metadata_cache import NO_LEADER, MetadataCache, PartitionView, TopicView
 from raftlog.client.cluster.producer_id_pool import ProducerIdPool
@@ -66,7 +67,7 @@ _ANSWER_S: Final = 1.0
 _REFRESH_FROM: Final = 3
 """How many brokers are asked for outdated metadata at the same time."""
 LEAVE_S: Final = 30.0
-"""How long ``close`` waits for producers that the user has not closed."""
+"""How long ``close`` waits for producers that the user has not closed, and as long for other handles."""
 
 LeadersChanged = Callable[[list[PartitionView]], None]
 
@@ -117,6 +118,7 @@ class ClusterClient:
         deleted topics. No set, whose order would differ from run to run."""
         self.producers: dict[Delivering, None] = {}
         """The producers that are not closed."""
+        self.dependents: Final = Dependents()
         self.metadata_age_s = METADATA_AGE_S
         self.last_error: RaftlogError | None = None
         """The last error because of which no broker could be reached."""
@@ -600,8 +602,9 @@ class ClusterClient:
         self.spawn(work()).add_done_callback(ended)
 
     async def close(self) -> None:
-        """Deliver the records of producers that are not closed, then close the connections. Whatever waits
-        for a leader fails with Closed."""
+        """Close what depends on this, deliver the records of producers that are not closed, then close the
+        connections. Whatever waits for a leader fails with Closed."""
+        await self.dependents.close_all(LEAVE_S)
         if self.producers:
             await asyncio.gather(*(producer.leave(LEAVE_S) for producer in list(self.producers)))
         self._closed = True

@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from types import TracebackType
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
-from raftlog.client.cluster import ending
+from raftlog.client.cluster.dependents import Core
 from raftlog.client.cluster.handle import Handle, leaving
-from raftlog.client.cluster.process_client import CLOSE_TIMEOUT_S, Connects, ProcessClient
-from raftlog.errors import RaftlogError
-
-
-class Core(Protocol):
-    """What does the work."""
-
-    async def close(self) -> None:
-        """Finish, and disconnect."""
-
+from raftlog.client.cluster.process_client import Connects, ProcessClient
 
 CoreT = TypeVar("CoreT", bound=Core)
 
 
 class IoHandle(Handle, Generic[CoreT]):
-    """A handle of one process. A subclass makes the core in its constructor.
+    """A handle of one process. A subclass makes the core in its constructor, and calls :meth:`_own`.
 
     Args:
         kind: what it is, for messages.
@@ -37,6 +27,11 @@ class IoHandle(Handle, Generic[CoreT]):
         super().__init__(kind)
         self._owner = owner
         self._io = client.io
+        self._dependents = client.cluster.dependents
+
+    def _own(self, core: CoreT) -> None:
+        self._core = core
+        self._dependents.add(core)
 
     def close(self) -> None:
         """Finish what is under way, and disconnect. Closing twice does nothing.
@@ -44,13 +39,11 @@ class IoHandle(Handle, Generic[CoreT]):
         If the calling thread is interrupted, closing continues in the background.
         """
         if self._begin_close():
-            self._io.call(self._core.close(), keep=True)
+            self._io.call(self._dependents.close(self._core), keep=True)
 
     def _end(self) -> None:
         """See :class:`raftlog.client.cluster.process_client.Closable`."""
-        if self._begin_close():
-            with ending.patience, suppress(RaftlogError, TimeoutError):
-                self._io.call(self._core.close(), max(ending.patience.left(), CLOSE_TIMEOUT_S))
+        self._begin_close()  # the client closes the core
 
     def __enter__(self) -> Self:
         self._check_open()
@@ -65,4 +58,4 @@ class IoHandle(Handle, Generic[CoreT]):
     def __del__(self) -> None:
         core: Any = getattr(self, "_core", None)
         if core is not None and self._usable:
-            self._io.spawn(core.close())
+            self._io.call_soon(self._dependents.close_soon, core)

@@ -1,7 +1,7 @@
 """The client that all blocking handles of a Log share in one process.
 
 Its connections belong to the process's I/O thread (``io_thread``). After a fork the child makes new ones, and
-keeps the inherited ones untouched for the reason given there.
+never frees the inherited ones, for the reason given there (but see ``forks``).
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ attach: Callable[[], None] | None = None
 does not belong there. Set by commands that have connected without Ray."""
 
 _clients: weakref.WeakSet[ProcessClient] = weakref.WeakSet()
+_leaving: set[ProcessClient] = set()
+"""Clients whose Log is garbage, until they have delivered."""
 _inherited: list[ProcessClient] = []
 """Clients of the parent process after a fork: never used, and never freed."""
 
@@ -86,11 +88,23 @@ class ProcessClient:
             self.io.call(self.cluster.close())
         first.reraise()
 
+    def close_soon(self) -> None:
+        """Nobody has the Log any more: deliver and disconnect in the background."""
+        _leaving.add(self)
+        self.io.spawn(self._leave(self.cluster))
+
+    async def _leave(self, cluster: ClusterClient) -> None:
+        try:
+            await cluster.close()
+        finally:
+            _leaving.discard(self)
+
     def end(self) -> None:
         """Deliver, leave groups and disconnect, because the process ends. Other functions of ``atexit`` may
         connect again."""
         for handle in list(self.handles):
             handle._end()
+        self.io.call(self.cluster.dependents.close_all(max(ending.patience.left(), CLOSE_TIMEOUT_S)))
         producers: list[Any] = list(self.cluster.producers)
         for producer in producers:
             with ending.patience:
@@ -157,8 +171,9 @@ def is_attached() -> bool:
 
 
 def _after_fork_in_child() -> None:
-    _inherited.extend(_clients)
+    _inherited.extend({*_clients, *_leaving})
     _clients.clear()
+    _leaving.clear()
 
 
 if hasattr(os, "register_at_fork"):
@@ -169,7 +184,7 @@ def _at_exit() -> None:
     """Deliver and disconnect; see ``ending``."""
     ending.flush_logging()
     ending.has_begun = True
-    clients = [client for client in list(_clients) if client.pid == os.getpid()]
+    clients = [client for client in {*_clients, *_leaving} if client.pid == os.getpid()]
     for client in clients:
         client.end()
     if clients:
@@ -186,7 +201,27 @@ def _before_exit(pid: int) -> None:
             io_thread()
 
 
+def _before_exit_of_child() -> None:
+    """A process that ``multiprocessing`` has forked waits for its threads, and ends without ``atexit``. So
+    the last of these threads delivers."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    if multiprocessing is None or multiprocessing.parent_process() is None:
+        return
+    if multiprocessing.get_start_method(allow_none=True) != "spawn":
+        threading.Thread(target=_after_other_threads, name="raftlog-exit", daemon=False).start()
+
+
+def _after_other_threads() -> None:
+    ours = threading.current_thread(), threading.main_thread()
+    while others := [each for each in threading.enumerate() if not each.daemon and each not in ours]:
+        with contextlib.suppress(RuntimeError):  # it is just being started
+            others[0].join()
+    _at_exit()
+
+
 atexit.register(_at_exit)
-if sys.version_info >= (3, 12) and hasattr(threading, "_register_atexit"):  # as concurrent.futures does
+if hasattr(threading, "_register_atexit"):  # as concurrent.futures does
     with contextlib.suppress(RuntimeError):  # the main thread has ended already
-        threading._register_atexit(_before_exit, os.getpid())
+        threading._register_atexit(_before_exit_of_child)
+        if sys.version_info >= (3, 12):
+            threading._register_atexit(_before_exit, os.getpid())

@@ -33,6 +33,7 @@ class Queue(Handle):
         loop = asyncio.get_running_loop()
         self._core = QueueCore(cluster, topic, config, loop.call_soon_threadsafe)
         self._cluster = cluster
+        cluster.dependents.add(self._core)
         self._producer: Producer | None = None
 
     async def put(
@@ -163,7 +164,7 @@ class Queue(Handle):
     async def close(self) -> None:
         """As :meth:`raftlog.Queue.close`."""
         if self._begin_close():
-            await self._core.close()
+            await self._cluster.dependents.close(self._core)
 
     def _about(self) -> str:
         return f" {self._core.topic!r}"

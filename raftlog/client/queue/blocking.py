@@ -32,7 +32,7 @@ class Queue(IoHandle[QueueCore]):
 
     def __init__(self, owner: Connects, client: ProcessClient, topic: str, config: QueueConfig) -> None:
         super().__init__("queue", owner, client)
-        self._core = QueueCore(client.cluster, topic, config, self._io.call_soon)
+        self._own(QueueCore(client.cluster, topic, config, self._io.call_soon))
         self._producer: Producer | None = None
         self._worker: Worker | None = None
         self._takers = threading.local()

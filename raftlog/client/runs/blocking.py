@@ -26,7 +26,7 @@ class Run(IoHandle[RunCore]):
         self, owner: Connects, client: ProcessClient, name: str, serde: Serde[Any], retention_ms: int | None
     ) -> None:
         super().__init__("run", owner, client)
-        self._core = self._io.call(_open(client, name, serde, retention_ms))
+        self._own(self._io.call(_open(client, name, serde, retention_ms)))
 
     @property
     def name(self) -> str:

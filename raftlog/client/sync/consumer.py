@@ -5,7 +5,6 @@ Records are taken and decoded on the caller's thread. The I/O thread only fetche
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import partial, wraps
@@ -14,7 +13,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Literal, ParamSpec, Self, TypeVar
 
 from raftlog.client.cluster.handle import Handle
-from raftlog.client.cluster.process_client import CLOSE_TIMEOUT_S, ProcessClient
+from raftlog.client.cluster.process_client import ProcessClient
 from raftlog.client.cluster.waiting import Deadline, block_until
 from raftlog.client.consumer.actions import Action, Actions, Callback, Rebalance, Wait
 from raftlog.client.consumer.core import ARROW_RECORDS, ConsumerCore
@@ -30,7 +29,7 @@ from raftlog.client.consumer.offsets import (
     check_timeout,
 )
 from raftlog.config import ConsumerConfig
-from raftlog.errors import Closed, ConcurrentUse, RaftlogError
+from raftlog.errors import Closed, ConcurrentUse
 from raftlog.record.types import Record, TopicPartition
 
 if TYPE_CHECKING:
@@ -92,10 +91,12 @@ class Consumer(Handle):
         super().__init__("consumer")
         self._owner = owner  # the Log closes its connections when it is garbage-collected
         io = self._io = client.io
+        self._dependents = client.cluster.dependents
         self._core = ConsumerCore(client.cluster, config, topics, io.loop, io.loop.call_soon_threadsafe)
         self._assignment = self._core.assignment
         self._use = ExclusiveUse()
         io.call(self._core.start())
+        self._dependents.add(self._core)
 
     def poll(self, timeout: float = 1.0, max_records: int | None = None) -> list[Record]:
         """Return the next records as soon as there are any, or none after ``timeout`` seconds.
@@ -384,13 +385,11 @@ class Consumer(Handle):
                 self._revoke_all()
         finally:
             if self._begin_close():
-                self._io.call(self._core.close())
+                self._io.call(self._dependents.close(self._core))
 
     def _end(self) -> None:
         """See :class:`raftlog.client.cluster.process_client.Closable`."""
-        with contextlib.suppress(RaftlogError, TimeoutError):
-            if self._begin_close():
-                self._io.call(self._core.close(), CLOSE_TIMEOUT_S)
+        self._begin_close()  # the client closes the core
 
     def _about(self) -> str:
         return self._core.about()
@@ -424,7 +423,7 @@ class Consumer(Handle):
 
     def __del__(self) -> None:
         if getattr(self, "_usable", False) and hasattr(self, "_use"):
-            self._io.spawn(self._core.close())
+            self._io.call_soon(self._dependents.close_soon, self._core)
 
 
 class Records(Iteration, Iterator[Record]):
