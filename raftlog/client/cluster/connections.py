@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from raftlog.client.cluster import forks
 from raftlog.client.cluster.retry import is_retriable
 from raftlog.errors import (
     Closed,
@@ -35,6 +36,7 @@ log = logging.getLogger("raftlog.client")
 
 DIAL_TIMEOUT_S: Final = 3.0
 DIALS_AT_ONCE: Final = 3
+_FORKED_DIALS_MAX: Final = 3
 
 Address = tuple[str, int]
 
@@ -279,9 +281,17 @@ class Connections:
         return task
 
     async def _open(self, address: Address) -> RpcConnection:
-        connection = await self._dialer.open(
-            *address, self._local, purpose="client", timeout=DIAL_TIMEOUT_S, on_close=self._lost
-        )
+        """Connect. A child that is forked meanwhile keeps the connection, so another one is made. But not
+        for ever: the children of a process that forks all the time do not live long."""
+        for tries_left in reversed(range(_FORKED_DIALS_MAX)):
+            forks_before = forks.count
+            connection = await self._dialer.open(
+                *address, self._local, purpose="client", timeout=DIAL_TIMEOUT_S, on_close=self._lost
+            )
+            forks.keep_from_children(connection._transport)
+            if forks.count == forks_before or not tries_left:
+                break
+            connection.close()
         return self._adopt(connection, address)
 
     def _dialed(self, address: Address, task: asyncio.Task[RpcConnection]) -> None:
