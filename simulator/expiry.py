@@ -125,7 +125,8 @@ class Expiry:
 
         async def checked(segments: Sequence[Segment], **options: Any) -> Any:
             try:
-                self._check_compaction(group, segments[-1].end_offset, options["tombstones_below"])
+                end = segments[-1].end_offset if segments else 0
+                self._check_compaction(group, end, options["tombstones_below"])
             except Violation as violation:
                 self._fail(violation)
             return await compact(segments, **options)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from simulator.mutation import Mutation
-from simulator.queue_workers import QueueProfile
+from simulator.queue_workers import SLEEPER_S, QueueProfile
 
 _FAULTS: Final = ("client crash", "client pause", "isolate", "leader transfer", "kill")
 _BUSY: Final = QueueProfile(tasks=40, transactional=0.7, failures=0.1, aborted=0.3)
@@ -85,6 +85,13 @@ QUEUES: Final = (
         "start = start if kept_from is None else min(start, kept_from)",
         "start = start",
         replace(_BUSY, settings={"segment_bytes": 64 << 10, "retention_ms": 500}),
+    ),
+    _planted(
+        "a task that waits is removed with the finished ones behind it",
+        "raftlog.broker.partitions.thinning",
+        "done.add(0, queue.start)",
+        "done.add(0, queue.start + 1)",
+        replace(_BUSY, sleeper_s=SLEEPER_S, settings={"segment_bytes": 64 << 10, "retention_ms": 500}),
     ),
     _planted(
         "a key is free before the marker of its task",

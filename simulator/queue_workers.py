@@ -20,6 +20,7 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -35,6 +36,8 @@ from simulator.sim_cluster import SimCluster, broker_name
 TOPIC: Final = "jobs"
 OUT: Final = "jobs-out"
 GROUP: Final = "task-workers"
+SLEEPER_S: Final = 45.0
+"""Long enough for the finished tasks behind one to be removed."""
 _RETRIES: Final = 2
 _LOOK_SECONDS: Final = 0.05
 LETTERS: Final = "dlq.jobs"
@@ -70,6 +73,8 @@ class QueueProfile:
     """One task of a key is done at a time."""
     is_once: bool = False
     """Nothing fails in this run, so no task may be begun twice."""
+    sleeper_s: float = 0.0
+    """The first task of each putter is due after so long, and holds back retention meanwhile."""
     settings: dict[str, Any] = field(default_factory=dict)
     """Of the topic."""
 
@@ -95,7 +100,8 @@ def draw_queue(seed: int) -> QueueProfile | None:
     )
     if not profile.is_ordered and random.Random(f"share group {seed}").random() < 0.5:
         return replace(profile, members=rng.randint(1, 2), buries=random.Random(f"dlq {seed}").random() < 0.5)
-    return profile
+    has_sleeper = "retention_ms" in settings and random.Random(f"sleeper {seed}").random() < 0.5
+    return replace(profile, sleeper_s=SLEEPER_S) if has_sleeper else profile
 
 
 class QueueClients:
@@ -233,6 +239,10 @@ class QueueClients:
         async with self._log(node) as log:
             queue = log.queue(TOPIC, group=GROUP)
             producer = log.producer(transactional_id=node)
+            if profile.sleeper_s:
+                with suppress(RaftlogError):
+                    await queue.put(f"{node}/sleeper".encode(), None, profile.sleeper_s)
+                    self._put.add(f"{node}/sleeper".encode())
             for number in range(profile.tasks):
                 value, key = f"{node}/{number}".encode(), b"k%d" % rng.randrange(4)
                 try:

@@ -148,6 +148,15 @@ class Runs:
                 return
             yield max(start, self._starts[at]), min(end, self._ends[at])
 
+    def count(self, start: int, end: int) -> int:
+        """How many of the offsets in ``[start, end)`` are in the set."""
+        starts, ends = self._starts, self._ends
+        low, high = bisect_right(ends, start), bisect_left(starts, end)
+        if low >= high or start >= end:
+            return 0
+        outside = max(start - starts[low], 0) + max(ends[high - 1] - end, 0)
+        return sum(ends[low:high]) - sum(starts[low:high]) - outside
+
     def missing(self, start: int, end: int) -> Iterator[tuple[int, int]]:
         """The ranges of the offsets in ``[start, end)`` that are not in the set, which must not change
         meanwhile."""

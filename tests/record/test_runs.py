@@ -44,6 +44,7 @@ def test_a_set_of_offsets_is_a_set(changes: list[tuple[str, int, int]], start: i
     wanted = set(range(start, end))
     assert set(Runs(runs.within(start, end)).offsets()) == model & wanted
     assert set(Runs(runs.missing(start, end)).offsets()) == wanted - model
+    assert runs.count(start, end) == len(model & wanted)
     assert runs.overlaps(start, end) == bool(model & wanted)
     assert runs.end_of(start) == next(each for each in range(start, 99) if each not in model)
     below = start

@@ -3,5 +3,5 @@
 Begin with ``partition_replica.py``, the replica of a partition that holds records. What it has in common with
 the replicas of internal topics is in ``assigned_replica.py``. Its parts (``compaction.py``, ``archiving.py``,
 ``deliveries.py``, ``producer_admissions.py``) know only its base class, of ``record_replica.py``.
-``retention.py`` decides which segments to remove.
+``retention.py`` decides which segments to remove, and ``thinning.py`` what goes behind unfinished tasks.
 """

@@ -13,13 +13,15 @@
 3. Each replica drops its oldest segments that volumes replace, as far as the topic's local retention says or
    its disk is nearly full. Before that it looks whether the archive has them (``volume_upkeep.py``).
 
-Compacted topics are not archived yet: their replicas have all of their volumes.
+Compacted topics are not archived yet: their replicas have all of their volumes. They also have the few tasks
+that are left behind retention (``thinning.py``), so that a queue does not wait for the archive.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -28,6 +30,7 @@ import msgspec
 from raftlog.broker.archiving.archive import Archive
 from raftlog.broker.partitions.compaction import PartitionCompaction
 from raftlog.broker.partitions.record_replica import RecordReplica
+from raftlog.broker.partitions.retention import Retention
 from raftlog.broker.partitions.volume_upkeep import VolumeUpkeep
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, Busy, RaftlogError
 from raftlog.record.volume import Volume
@@ -98,7 +101,6 @@ class PartitionArchiving:
             self._host.archive is not None
             and self._host.feature_level >= AddVolumes.needs_level
             and not self._partition.settings.is_compacted
-            and all(volume.is_archived for volume in self._partition.machine.volumes)
         )
 
     def wants_segment_end(self, first_ms: int) -> bool:
@@ -127,9 +129,10 @@ class PartitionArchiving:
 
     async def find_spare(self) -> None:
         """Find out which segments this replica need not keep, because the archive has their records."""
-        volumes = self._log.volumes.listed
-        if not volumes or not volumes[-1].is_archived:
-            self.spare_index = _NO_LIMIT  # replicas read compacted volumes only
+        listed, start = self._log.volumes.listed, self._log.start_offset
+        volumes = listed[bisect_right(listed, start, key=lambda volume: volume.end_offset) :]
+        if not any(volume.is_archived for volume in volumes):  # replicas read volumes only that they have
+            self.spare_index = listed[-1].last_index if listed else _NO_LIMIT
             return
         partition, last_index = self._partition, volumes[-1].last_index
         keep_ms, keep_bytes = (
@@ -146,7 +149,23 @@ class PartitionArchiving:
             spare = segment.last_index
         if complete and not spare and await self._host.store.used_part() > FULL_PART:
             spare = complete[(len(complete) - 1) // 2].last_index
+        spare = max(spare, self._find_thinned(volumes))
         self.spare_index = self.upkeep.confirmed(spare)
+
+    def _find_thinned(self, volumes: Sequence[Volume]) -> int:
+        """Up to which index the log has records that retention has removed from these volumes."""
+        partition, expired = self._partition, 0
+        if partition.machine.queues.kept_from is not None:
+            retention = Retention.of(partition.settings)
+            old_ms = None if retention.ms is None else partition.leader_time_ago(retention.ms)
+            expired = retention.start_offset(self._log.segments, old_ms) or 0
+        thinned = (
+            each.last_index
+            for each in volumes
+            if not each.is_archived
+            or (each.end_offset <= expired and each.record_count < each.end_offset - each.base_offset)
+        )
+        return max(thinned, default=0)
 
     async def run_if_due(self) -> None:
         """As leader, write complete segments to the archive.
@@ -162,6 +181,8 @@ class PartitionArchiving:
         await self.upkeep.store_copies(partition.machine.volumes)
         if self.is_wanted:
             await self._end_large_segment()
+        if self._compaction.is_running:
+            return  # other partitions must not wait for that
         for _ in range(_AT_ONCE if self.is_wanted else 0):  # then it is the other partitions' turn
             if not await self._archive_segments(archive):
                 break

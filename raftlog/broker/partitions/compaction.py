@@ -18,27 +18,33 @@ fails and whenever (:mod:`raftlog.storage.volumes.replica_volumes`). If the only
 is lost, the next leader compacts its own. A replica that is too far behind for the log, or new, gets the
 leader's volumes before its log begins behind them. So it cannot vote for what it cannot read, and a learner
 that has caught up with the log has the volumes.
+
+Finished tasks are removed in the same way, from any topic (``thinning.py``). But then the leader reads the
+new volumes only when ``SetVolumes`` is committed: the log says whether a queue was opened before or after.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Final, Self
+from itertools import takewhile
+from typing import Any, Final, Self
 
 import msgspec
 
 from raftlog.broker.partitions.record_replica import RecordReplica
-from raftlog.broker.partitions.retention import StoredVolume
+from raftlog.broker.partitions.retention import Retention, StoredVolume
+from raftlog.broker.partitions.thinning import THINNING_LEVEL, Finished, Rewrite, Thinning
 from raftlog.broker.partitions.volume_transfer import VOLUME_CHUNK_BYTES, VolumeTransfer
 from raftlog.config import TopicConfig
 from raftlog.errors import (
     ArchiveRefused,
     ArchiveUnavailable,
     Busy,
+    CorruptBatch,
     DamagedData,
     IncompatibleVersion,
     RaftlogError,
@@ -46,11 +52,14 @@ from raftlog.errors import (
 from raftlog.net.rpc_repair import VolumeBytesRequest, VolumeBytesResponse, VolumesResponse
 from raftlog.raft.types import Entry
 from raftlog.record.batch import BatchHeader
-from raftlog.record.frame import FRAME_HEADER_BYTES, iter_frames
+from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, iter_frames
+from raftlog.record.record_keys import keys_of
+from raftlog.record.runs import Runs
 from raftlog.record.volume import Volume
 from raftlog.state.partition import PartitionState, SetVolumes, VolumesOnly
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment, batch_fields
 from raftlog.storage.snapshot_file import LogSnapshot
+from raftlog.storage.volumes.compaction import is_read
 from raftlog.storage.volumes.replica_volumes import cover
 
 logger = logging.getLogger("raftlog.broker")
@@ -101,13 +110,7 @@ class Compaction:
             stable: the last stable offset: no open transaction begins below it.
             now_ms: leader time.
         """
-        chosen: list[Segment] = []
-        for segment in segments:
-            is_old = segment.last_batch_ms <= now_ms - self.lag_min_ms
-            if not segment.sealed or segment.end_offset > stable or not is_old:
-                break
-            if segment.end_offset > clean_end:
-                chosen.append(segment)
+        chosen = self.find_ripe(segments, clean_end, stable, now_ms)
         if not chosen:
             return []
         dirty_bytes = sum(segment.end_position - SEGMENT_HEADER_BYTES for segment in chosen)
@@ -115,6 +118,18 @@ class Compaction:
         is_late = self.lag_max_ms is not None and chosen[0].first_batch_ms < now_ms - self.lag_max_ms
         lacks_records = any(segment.missing for segment in chosen)  # only volumes get an archive past these
         return chosen if is_dirty or is_late or lacks_records else []
+
+    def find_ripe(
+        self, segments: Sequence[Segment], clean_end: int, stable: int, now_ms: int
+    ) -> list[Segment]:
+        """The segments that may be compacted. The arguments are those of :meth:`choose`."""
+        ripe: list[Segment] = []
+        for segment in _complete(segments, clean_end, stable):
+            is_old = segment.last_batch_ms <= now_ms - self.lag_min_ms
+            if not is_old:
+                break
+            ripe.append(segment)
+        return ripe
 
 
 class PartitionCompaction:
@@ -142,6 +157,7 @@ class PartitionCompaction:
         self._transfer = VolumeTransfer(self._host.router, self._replica_id, partition.hosts, self._volumes)
         self.changing: Final = asyncio.Lock()
         """Held by whoever makes, gets or replaces volumes."""
+        self.thinning: Final = Thinning(partition, self._volumes.full_bytes)
         self._compacting: asyncio.Task[list[Volume]] | None = None
         self._read_ms = -READER_PAUSE_MS
         """When another replica last got a part of a volume from here."""
@@ -155,6 +171,11 @@ class PartitionCompaction:
         """When to compact again after a failure."""
         self._lacking_since_ms = -1
         """Since when this leader lacks volumes that the state names; -1: it does not."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether this leader is making volumes, which may take minutes."""
+        return self._compacting is not None
 
     @property
     def clean_bytes(self) -> int:
@@ -310,16 +331,17 @@ class PartitionCompaction:
         known, offset, records = self._counted
         if known != volume or offset > start:
             offset, records = volume.base_offset, 0
-        while offset < start:
+        within = None
+        while within is None:
             (frames,) = await self._volumes.read(offset, _READ_BYTES)
-            for _, at in iter_frames(frames, check=False):
+            for frame, at in iter_frames(frames, check=False):
                 header = BatchHeader.parse(frames, at + FRAME_HEADER_BYTES)
-                if header.base_offset >= start:
-                    offset = start
+                if header.next_offset > start:
+                    within = _count_below(frames[at + FRAME_HEADER_BYTES : at + frame.length], header, start)
                     break
                 offset, records = header.next_offset, records + header.record_count
         self._counted = volume, offset, records
-        return max(start - volume.base_offset - records, 0)
+        return max(start - volume.base_offset - records - within, 0)
 
     def describe(self) -> VolumesResponse:
         """What this replica has of the records below its log, for others."""
@@ -345,8 +367,11 @@ class PartitionCompaction:
             RaftlogError: that is tried again.
         """
         partition = self._partition
+        if partition.staged is None or not self._host.follows_metadata:
+            return
         rules = Compaction.of(partition.settings)
-        if rules is None or partition.staged is None or not self._host.follows_metadata:
+        if rules is None:
+            await self._thin_if_due()
             return
         if self._host.feature_level < SetVolumes.needs_level:
             return
@@ -354,11 +379,21 @@ class PartitionCompaction:
             async with self.changing:
                 await self._bring_back()
             return
-        await self._report_volumes_only()
+        await self._report_volumes_only(self._log.start_offset)
         async with self.changing:
-            segments = self._choose_segments(rules)
-            if segments:
-                await self._compact(segments)
+            if not self._may_replace_volumes():
+                return
+            volumes, segments = self._volumes, self._log.segments
+            stable, now_ms = partition.machine.last_stable_offset, partition.leader_time_ago(0)
+            chosen = rules.choose(segments, volumes.end_offset, volumes.size_bytes, stable, now_ms)
+            if chosen:
+                await self._compact(chosen, self.thinning.find_finished())
+                return
+            due = self.thinning.choose(
+                volumes.listed, rules.find_ripe(segments, volumes.end_offset, stable, now_ms)
+            )
+            if due is not None:  # with all volumes, or an older record of a key could outlive the newest
+                await self._compact(due[0].segments, due[1])
 
     async def finish(self) -> None:
         """As leader, have all records in volumes, and copies of these in the archive. Raises as
@@ -397,52 +432,54 @@ class PartitionCompaction:
     async def _bring_back(self) -> None:
         """The topic was archived before it became compacted. Get its volumes, which compaction reads and
         replaces."""
-        archive, volumes, spec = self._host.archive, self._volumes, self._log.spec
-        if archive is None:
+        if self._host.archive is None:
             return
-        files = [msgspec.structs.replace(volume, is_archived=False) for volume in volumes.listed]
-        for volume in files:
-            source = archive.open_volume(spec, volume)
-            if not await volumes.has(volume) and not await volumes.restore(volume, [source.read]):
-                raise DamagedData(f"{source.path} is damaged", path=source.path, position=0)
-        if await volumes.replace(files, self._partition.machine.log_start):
+        files = [_as_file(volume) for volume in self._volumes.listed]
+        await self._get_from_archive(files)
+        if await self._volumes.replace(files, self._partition.machine.log_start):
             self._name_volumes()
+
+    async def _get_from_archive(self, files: Sequence[Volume]) -> None:
+        """Get those of these volumes that are not on this disk."""
+        archive, volumes = self._host.archive, self._volumes
+        for volume in files:
+            if archive is not None and not await volumes.has(volume):
+                source = archive.open_volume(self._log.spec, volume)
+                if not await volumes.restore(volume, [source.read]):
+                    raise DamagedData(f"{source.path} is damaged", path=source.path, position=0)
 
     def stop(self) -> None:
         """This replica leads no more: end a compaction that runs."""
         if self._compacting is not None:
             self._compacting.cancel()
 
-    def _choose_segments(self, rules: Compaction) -> list[Segment]:
+    def _may_replace_volumes(self) -> bool:
         partition, volumes, now_ms = self._partition, self._volumes, self._host.now_ms()
         staged = partition.check_serving()
         if now_ms < self._paused_until_ms or not self._are_of_this_log():
-            return []
+            return False
         if volumes.end_offset > (staged.volumes[-1].end_offset if staged.volumes else staged.log_start):
             self._name_volumes()  # what was proposed before is lost
-            return []
-        if volumes.listed == staged.volumes and not volumes.is_impaired:
+            return False
+        has_named = volumes.listed == staged.volumes or (
+            # The archive gets new volumes more often than replicas look for them.
+            not partition.settings.is_compacted
+            and _files_among(volumes.listed) == _files_among(staged.volumes)
+        )
+        if has_named and not volumes.is_impaired:
             self._lacking_since_ms = -1
         elif self._lacking_since_ms < 0:
             self._lacking_since_ms = now_ms
         if self._lacking_since_ms >= 0 and now_ms - self._lacking_since_ms < PATIENCE_MS:
-            return []  # another replica may have them
+            return False  # another replica may have them
         if volumes.is_impaired and len(partition.node.conf.voters) > 1:
             # Nobody has what is damaged here. Another replica may still have what these volumes replace, and
             # has to lead to compact that.
             self._lacking_since_ms = -1
             partition.node.step_down(now_ms)
             self._host.mark(partition)
-            return []
-        if now_ms - self._read_ms < READER_PAUSE_MS:
-            return []  # whoever gets them would have to begin anew
-        return rules.choose(
-            self._log.segments,
-            volumes.end_offset,
-            volumes.size_bytes,
-            partition.machine.last_stable_offset,
-            partition.leader_time_ago(0),
-        )
+            return False
+        return now_ms - self._read_ms >= READER_PAUSE_MS  # whoever gets them would have to begin anew
 
     @contextmanager
     def reporting_damage(self) -> Iterator[None]:
@@ -453,37 +490,157 @@ class PartitionCompaction:
             self._host.store.damage.add_damaged_file(self._replica_id, str(error.details.get("path")))
             raise
 
-    async def _compact(self, segments: list[Segment]) -> None:
+    async def _compact(self, segments: Sequence[Segment], finished: Finished | None = None) -> None:
         partition, volumes = self._partition, self._volumes
         machine = partition.machine
         expired_ms = partition.leader_time_ago(partition.settings.delete_retention_ms)
-        work = volumes.compact(
-            segments,
-            aborted=machine.aborted_in(segments[0].base_offset, segments[-1].end_offset),
-            tombstones_below=machine.volumes_only_before(expired_ms),
-            log_start=machine.log_start,
+        made = await self._make(
+            volumes.compact(
+                segments,
+                aborted=self._aborted_in(segments),
+                tombstones_below=machine.volumes_only_before(expired_ms),
+                log_start=machine.log_start,
+                finished=None if finished is None else finished.offsets,
+            )
         )
+        if made is None:
+            return
+        with suppress(ArchiveUnavailable, ArchiveRefused):  # it is tried again, and cuts wait for it
+            await self._store_copies(made)
+        if finished is not None:
+            try:
+                await self._commit(made, made, finished)
+            finally:
+                await volumes.remove(made)
+        elif await volumes.replace(made, machine.log_start):
+            self._name_volumes()
+        else:
+            await volumes.remove(made)
+
+    def _aborted_in(self, segments: Sequence[Segment]) -> list[tuple[int, int, int]]:
+        machine = self._partition.machine
+        return machine.aborted_in(segments[0].base_offset, segments[-1].end_offset) if segments else []
+
+    async def _make(self, work: Coroutine[Any, Any, list[Volume]]) -> list[Volume] | None:
+        """Have volumes made. None: the leadership has ended."""
         self._compacting = asyncio.ensure_future(work)
         try:
             with self.reporting_damage():
-                made = await self._compacting
+                return await self._compacting
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 self._compacting.cancel()
                 raise
-            return
+            return None
         except RaftlogError:
             self._paused_until_ms = self._host.now_ms() + PATIENCE_MS
             raise
         finally:
             self._compacting = None
-        with suppress(ArchiveUnavailable, ArchiveRefused):  # it is tried again, and cuts wait for it
-            await self._store_copies(made)
-        if await volumes.replace(made, machine.log_start):
+
+    # -- finished tasks --------------------------------------------------------------------------------------
+
+    async def _thin_if_due(self) -> None:
+        """Remove finished tasks of a topic that is not compacted."""
+        partition, staged = self._partition, self._partition.staged
+        if (
+            staged is None
+            or not (staged.queues or staged.volumes)
+            or self._host.feature_level < THINNING_LEVEL
+        ):
+            return
+        files = _files_among(staged.volumes)
+        if not files and not (staged.queues and Retention.of(partition.settings).has_limit):
+            return
+        if files:
+            await self._report_volumes_only(min(self._log.start_offset, files[-1].end_offset))
+        async with self.changing:
+            if not self._may_replace_volumes():
+                return
+            if self._lacking_since_ms >= 0:
+                await self._make_up_for_lost()
+                return
+            staged = partition.check_serving()
+            segments = _complete(self._log.segments, _end_of(staged), partition.machine.last_stable_offset)
+            due = self.thinning.choose(staged.volumes, segments if self._host.archive is None else [])
+            if due is not None:
+                await self._thin(*due)
+
+    async def _make_up_for_lost(self) -> None:
+        """No replica has the volumes that the state names. Get them from the archive, or name others."""
+        volumes, machine = self._volumes, self._partition.machine
+        named, end = machine.volumes, _end_of(machine)
+        with suppress(DamagedData, FileNotFoundError):
+            await self._get_from_archive(named)
+        if await volumes.replace(named, machine.log_start) or volumes.is_impaired:
+            return
+        own = [each for each in volumes.listed if each.end_offset > machine.log_start]
+        start = max(volumes.end_offset, machine.log_start)
+        complete = _complete(self._log.segments, start, machine.last_stable_offset)
+        segments = [each for each in complete if each.base_offset < end]
+        if start >= end:
             self._name_volumes()
-        else:
-            await volumes.remove(made)
+        elif segments and segments[-1].end_offset >= end:
+            await self._thin(Rewrite(own[:-1], own[-1:], segments), self.thinning.find_finished())
+
+    async def _thin(self, rewrite: Rewrite, finished: Finished | None) -> None:
+        files = await self._make(self._rewrite(rewrite, Runs() if finished is None else finished.offsets))
+        if files is None:
+            return
+        try:
+            await self._store_copies(files)
+            made, others = files, _files_among((*rewrite.before, *rewrite.after))
+            size = sum(each.length for each in (*files, *others))
+            if (
+                self._host.archive is not None and size > self._volumes.full_bytes
+            ):  # they may not fit on the disks
+                made = [msgspec.structs.replace(each, is_archived=True) for each in files]
+            await self._commit((*rewrite.before, *made, *rewrite.after), made, finished)
+        except (ArchiveUnavailable, ArchiveRefused):
+            self._paused_until_ms = self._host.now_ms() + PATIENCE_MS
+            raise
+        finally:
+            await self._volumes.remove(_files_among(files))
+
+    async def _rewrite(self, rewrite: Rewrite, finished: Runs) -> list[Volume]:
+        """Make its volumes. Those that have to be read and are in the archive are here meanwhile."""
+        inputs = [_as_file(each) if is_read(each, finished) else each for each in rewrite.volumes]
+        fetched = [each for each in inputs if each not in rewrite.volumes]
+        made: list[Volume] = []
+        try:
+            await self._get_from_archive(fetched)
+            made = await self._volumes.thin(
+                inputs,
+                rewrite.segments,
+                aborted=self._aborted_in(rewrite.segments),
+                log_start=self._partition.machine.log_start,
+                finished=finished,
+            )
+            return made
+        finally:
+            same = {each.sha256 for each in made}  # these have the same files
+            await self._volumes.remove([each for each in fetched if each.sha256 not in same])
+
+    async def _commit(
+        self, volumes: Sequence[Volume], made: Sequence[Volume], finished: Finished | None
+    ) -> None:
+        """Have the state name these volumes, if those that were made still have all tasks, and read them."""
+        partition, command = self._partition, SetVolumes(tuple(volumes))
+        staged = partition.check_serving()
+        if finished is not None and not self.thinning.still_holds(finished):
+            return
+        if staged.check_command(command) is not None:
+            return  # retention has removed these records meanwhile
+        if finished is not None:
+            self.thinning.note_made(volumes, made, finished)
+        self._propose(staged, command)
+        applied: asyncio.Queue[RaftlogError | None] = asyncio.Queue()
+        partition.wait_for(staged.applied_index, lambda _, error: applied.put_nowait(error))
+        if await applied.get() is None:
+            await self._volumes.replace(partition.machine.volumes, partition.machine.log_start)
+
+    # -- proposals -------------------------------------------------------------------------------------------
 
     def _name_volumes(self) -> None:
         """Propose that all replicas read the volumes that this leader reads."""
@@ -491,10 +648,10 @@ class PartitionCompaction:
         if staged.check_command(command) is None:  # else retention has removed them meanwhile
             self._propose(staged, command)
 
-    async def _report_volumes_only(self) -> None:
-        """Once every replica reads volumes up to an offset, say so in the log."""
+    async def _report_volumes_only(self, reached: int) -> None:
+        """Once every replica reads volumes up to an offset, ``reached`` at most, say so in the log."""
         partition = self._partition
-        staged, reached = partition.check_serving(), self._log.start_offset
+        staged = partition.check_serving()
         offset, since_ms = staged.volumes_only[-1] if staged.volumes_only else (0, 0)
         retention_ms = partition.settings.delete_retention_ms
         if reached <= offset or since_ms > partition.leader_time_ago(
@@ -515,3 +672,27 @@ class PartitionCompaction:
 def _end_of(state: PartitionState) -> int:
     """Up to which offset nobody needs the log."""
     return max(state.volumes[-1].end_offset if state.volumes else 0, state.log_start)
+
+
+def _complete(segments: Sequence[Segment], start: int, stable: int) -> list[Segment]:
+    """The sealed segments with records from ``start`` on, up to the last stable offset."""
+    found = takewhile(lambda each: each.sealed and each.end_offset <= stable, segments)
+    return [each for each in found if each.end_offset > start]
+
+
+def _files_among(volumes: Sequence[Volume]) -> list[Volume]:
+    """Those that replicas have on their disks."""
+    return [each for each in volumes if not each.is_archived]
+
+
+def _as_file(volume: Volume) -> Volume:
+    return msgspec.structs.replace(volume, is_archived=False)
+
+
+def _count_below(batch: Buffer, header: BatchHeader, end: int) -> int:
+    """How many records of a batch have offsets below ``end``."""
+    offsets = max(end - header.base_offset, 0)
+    if offsets and header.record_count < header.next_offset - header.base_offset:
+        with suppress(CorruptBatch):
+            return sum(offset < end for offset, _ in keys_of(batch, header))
+    return offsets

@@ -5,7 +5,8 @@ copy what stays. What goes:
 
 - records whose key has a newer record. Aborted records go too, and replace no others;
 - tombstones that have been in volumes for long enough;
-- transaction markers, because the partition's state knows how transactions ended.
+- transaction markers, because the partition's state knows how transactions ended;
+- finished tasks whose retention is over. If keys do not matter, what has no other records is not even read.
 
 Records without a key stay. Batches from which nothing goes are copied as they are, and a large volume from
 which nothing goes is kept. The last batch of each volume stays, if need be without records, so that readers
@@ -27,6 +28,8 @@ import msgspec
 from raftlog.errors import CorruptBatch, StorageFull
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, FrameHeader, encode_frame
+from raftlog.record.record_keys import keys_of
+from raftlog.record.runs import PackedRuns, Runs
 from raftlog.record.subset import batch_without_records, empty_batch, keep_records
 from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec, StorageConfig
@@ -63,6 +66,7 @@ class _Request(msgspec.Struct, frozen=True, array_like=True):
     keeps_keys: bool = False
     read_bytes: int = READ_BYTES
     """How much of a segment to read at a time."""
+    finished: PackedRuns = ()
 
 
 _Answer: TypeAlias = list[tuple[Volume, str]]
@@ -80,11 +84,13 @@ async def compact(
     tombstones_below: int = 0,
     log_start: int = 0,
     keeps_keys: bool = False,
+    finished: Runs | None = None,
 ) -> list[Volume]:
     """Compact a partition, in a process of its own with the lowest priority, throttled.
 
     Args:
-        volumes: the partition's present volumes.
+        volumes: the partition's present volumes; with ``keeps_keys`` some that follow one another. Those
+            for which :func:`is_read` holds are on this disk.
         segments: the sealed segments behind them, up to the border. The border must not be above the last
             stable offset. Entries that ``volumes`` cover already are skipped.
         aborted: the aborted transactions that overlap the segments, as ``PartitionState.aborted_in`` returns
@@ -93,6 +99,7 @@ async def compact(
             volumes for ``delete_retention_ms``.
         log_start: batches that end at or below this record offset are removed.
         keeps_keys: keep all records of each key.
+        finished: offsets of records that are removed. They replace older records of their keys even so.
 
     Returns:
         The volumes that replace ``volumes``, synced and under their names. They end where ``segments`` end.
@@ -115,6 +122,7 @@ async def compact(
         tombstones_below,
         log_start,
         keeps_keys,
+        finished=() if finished is None else finished.packed(),
     )
     present = {volume_path(spec.replica_id, volume) for volume in volumes}
     renamed: set[str] = set()
@@ -156,6 +164,14 @@ async def copy_to_memory(
     memory = MemoryDisk(disk)
     answer = await _Compaction(cast(Disk, memory), request, part_bytes=size).run()
     return [(volume, memory.files.pop(path).content) for volume, path in answer]
+
+
+def is_read(part: Volume | SealedSegment, finished: Runs) -> bool:
+    """Whether :func:`compact` with ``keeps_keys`` has to read it."""
+    if isinstance(part, Volume) and part.is_lost:
+        return False
+    is_finished = part.base_offset < part.end_offset <= finished.end_of(part.base_offset)
+    return not (is_finished and part.last_batch_ms)
 
 
 async def _describe(disk: Disk, segments: Sequence[Segment]) -> list[SealedSegment]:
@@ -218,6 +234,11 @@ class _Compaction:
         self._aborted: dict[int, list[tuple[int, int]]] = defaultdict(list)
         for producer_id, first, marker in request.aborted:
             self._aborted[producer_id].append((first, marker))
+        self._finished = Runs.unpack(request.finished)
+        self._thinned: set[Volume | SealedSegment] = set()
+        """The inputs that have finished records."""
+        self._last_ms = 0
+        """Leader time of the last batch that was read for copying, if tasks are removed."""
         self._kept = BitSet()
         self._tombstones = BitSet()
         self._answer: _Answer = []
@@ -242,6 +263,8 @@ class _Compaction:
                     for batch in batches:
                         newest.add(self._keys(batch, number))
                         number += batch.header.record_count
+                        if source not in self._thinned and self._find_finished(batch):
+                            self._thinned.add(source)
             newest.finish(self._kept)
             first = newest.end
         await self._copy()
@@ -249,6 +272,9 @@ class _Compaction:
 
     async def _read(self, source: Volume | SealedSegment) -> AsyncIterator[list[_Batch]]:
         """Yield all batches, some at a time."""
+        if self._finished and self._request.keeps_keys and not is_read(source, self._finished):
+            yield [_end_of(source)]
+            return
         if isinstance(source, Volume):
             chunks = read_volume(self._disk, self._request.spec.replica_id, source)
         elif source.lost_ms is not None:
@@ -299,6 +325,20 @@ class _Compaction:
             found.append((key, GONE if is_tombstone and is_due else each))
         return found
 
+    def _find_finished(self, batch: _Batch) -> int:
+        """Bit n is set if the n-th record of the batch is finished."""
+        header, finished = batch.header, self._finished
+        if not finished.overlaps(header.base_offset, header.next_offset):
+            return 0
+        if finished.end_of(header.base_offset) >= header.next_offset:
+            return (1 << header.record_count) - 1
+        try:
+            records = keys_of(batch.frame[FRAME_HEADER_BYTES:], header)
+            bits = ["1" if offset in finished else "0" for offset, _ in records]
+        except CorruptBatch:  # it stays whole
+            return 0
+        return int("".join(reversed(bits)) or "0", 2)
+
     # -- copy ------------------------------------------------------------------------------------------------
 
     async def _copy(self) -> None:
@@ -338,7 +378,9 @@ class _Compaction:
             return volume.end_offset > self._request.log_start
         count = volume.record_count
         is_large = volume.length >= self._config.volume_bytes
-        return is_large and self._kept.mask(number, count).bit_count() == count
+        if not is_large or self._request.keeps_keys or volume in self._thinned:
+            return False
+        return self._kept.mask(number, count).bit_count() == count
 
     def _copy_batch(self, batch: _Batch, number: int) -> None:
         """Copy what stays of a batch, whose first record has ``number``."""
@@ -347,6 +389,9 @@ class _Compaction:
         kept = self._kept.mask(number, count)
         if self._request.keeps_keys:
             kept = 0 if batch.is_obsolete else (1 << count) - 1
+        if self._finished:
+            kept &= ~self._find_finished(batch) if kept else 0
+            self._last_ms = FrameHeader(frame).leader_time_ms
         if not kept:
             self._removed = batch
             return
@@ -412,8 +457,16 @@ class _Compaction:
         if writer.is_empty and not is_last:
             return
         await self._write(writer)
-        self._answer.append((await writer.finish(*end), self._path))
+        made = msgspec.structs.replace(await writer.finish(*end), last_batch_ms=self._last_ms)
+        self._answer.append((made, self._path))
         self._end_offset = writer.end_offset
+
+
+def _end_of(source: Volume | SealedSegment) -> _Batch:
+    """A batch without records, in place of the last one of an input that is not read."""
+    batch = batch_without_records(source.end_offset - 1, source.end_offset, source.last_term)
+    frame = encode_frame(0, BATCH, source.last_term, source.last_index, source.last_batch_ms, batch)
+    return _Batch(memoryview(frame), BatchHeader.parse(batch), is_obsolete=True)
 
 
 def _replace_batch(frame: memoryview, batch: bytes) -> bytes:

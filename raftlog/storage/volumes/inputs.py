@@ -48,6 +48,9 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
     """Leader time up to which its entries were written, which are lost; None: they are there."""
     lost_end: int = 0
     """Offset after the lost records."""
+    end_offset: int = 0
+    last_batch_ms: int = 0
+    """As the segment has them; 0: this is a part of one."""
 
     @classmethod
     async def parts_of(cls, disk: Disk, segment: Segment) -> list[SealedSegment]:
@@ -65,7 +68,7 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
                 _, index = await read_index(disk, segment.index_path)
             except (FileNotFoundError, DamagedData) as error:
                 raise _damaged(whole, segment.missing[0].position, "the index is damaged") from error
-        found, rest = [], whole
+        found, rest = [], msgspec.structs.replace(whole, end_offset=0, last_batch_ms=0)
         for part in segment.missing:
             slot = index.positions.index(part.position)
             crc, number = index.prev_crcs[slot], bisect_right(segment.terms, (part.first_index, 0)) - 1
@@ -118,6 +121,8 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
             segment.last_index,
             segment.last_term,
             segment.last_crc,
+            end_offset=segment.end_offset,
+            last_batch_ms=segment.last_batch_ms,
         )
 
 

@@ -16,6 +16,7 @@ from dataclasses import replace
 
 from raftlog.errors import DamagedData
 from raftlog.record.frame import Buffer
+from raftlog.record.runs import Runs
 from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import Disk
@@ -84,6 +85,11 @@ class ReplicaVolumes:
     def size_bytes(self) -> int:
         """Bytes on disk."""
         return sum(volume.length for volume in self.listed if not volume.is_archived)
+
+    @property
+    def full_bytes(self) -> int:
+        """The size with which a volume is full."""
+        return self._config.volume_bytes
 
     def gaps_below(self, end: int) -> int:
         """How many offsets of the volumes that end at ``end`` or below have no record."""
@@ -245,6 +251,7 @@ class ReplicaVolumes:
         aborted: Sequence[tuple[int, int, int]],
         tombstones_below: int,
         log_start: int,
+        finished: Runs | None = None,
     ) -> list[Volume]:
         """Make new volumes of the present ones and of segments behind them, for :meth:`replace`. See
         :func:`~raftlog.storage.volumes.compaction.compact`."""
@@ -257,6 +264,29 @@ class ReplicaVolumes:
             aborted=aborted,
             tombstones_below=tombstones_below,
             log_start=log_start,
+            finished=finished,
+        )
+
+    async def thin(
+        self,
+        volumes: Sequence[Volume],
+        segments: Sequence[Segment],
+        *,
+        aborted: Sequence[tuple[int, int, int]],
+        log_start: int,
+        finished: Runs,
+    ) -> list[Volume]:
+        """As :meth:`compact`, of some volumes and of segments behind them. Keys do not matter."""
+        return await compaction.compact(
+            self._disk,
+            self._config,
+            self._spec,
+            volumes,
+            segments,
+            aborted=aborted,
+            log_start=log_start,
+            keeps_keys=True,
+            finished=finished,
         )
 
     async def copy_segments(
