@@ -14,6 +14,8 @@ ADDRESS: Final = re.compile(r"(?P<host>\[[0-9a-fA-F:]+\]|[^\s:/{}\[\]]+)(:(?P<po
 ID_LENGTH_MAX: Final = 1_000
 """Of groups, their members, and transactional ids: characters of any kind."""
 _TOPIC_NAME: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
+_NAME_CHARS_MAX: Final = 249
+_DIGEST_CHARS: Final = 12
 
 
 def names_of(topics: Iterable[Any]) -> tuple[Any, ...]:
@@ -35,6 +37,16 @@ def validate_topic_name(name: object) -> str:
             f"invalid topic name {name!r}: 1 to 249 characters of a-z A-Z 0-9 . _ - and not '.' or '..'"
         )
     return name
+
+
+def name_with_ending(source: str, ending: str) -> str:
+    """The name of a topic that belongs to another one. A long name is cut, and stays unique."""
+    if len(source) + len(ending) <= _NAME_CHARS_MAX:
+        return source + ending
+    import hashlib
+
+    digest = hashlib.sha256(source.encode()).hexdigest()[:_DIGEST_CHARS]
+    return f"{source[: _NAME_CHARS_MAX - len(ending) - _DIGEST_CHARS - 1]}-{digest}{ending}"
 
 
 def parse_servers(servers: str | Iterable[str]) -> tuple[tuple[str, int], ...]:

@@ -69,7 +69,7 @@ QUEUES: Final = (
     ),
     _planted(
         "aborted tasks are given out",
-        "raftlog.broker.partitions.deliveries",
+        "raftlog.broker.partitions.task_finder",
         "if is_marker(buffer, at) or is_gap(buffer, at) or (aborted and _is_aborted(buffer, at, aborted)):",
         "if is_marker(buffer, at):",
     ),
@@ -96,24 +96,24 @@ QUEUES: Final = (
     _planted(
         "a key is free before the marker of its task",
         "raftlog.broker.partitions.deliveries",
-        "            self._in_transactions.update(tasks)\n        answered",
-        "            self._in_transactions.update(tasks)\n"
+        "Place.STAGED)\n        answered",
+        "Place.STAGED)\n"
         "            if self.keys is not None:\n"
-        "                self._offer(self.keys.finish(tasks))\n"
+        "                self._place(self.keys.finish(tasks))\n"
         "        answered",
         replace(_BUSY, is_ordered=True, transactional=1.0),
     ),
     _planted(
         "two tasks of a key are given out at once",
         "raftlog.broker.partitions.key_order",
-        "return key is None or self._lines[key][0] == offset",
-        "return True",
+        "        self.behind.update(Runs.of(behind))\n",
+        "",
         replace(_BUSY, is_ordered=True),
     ),
     _planted(
         "a task is given to two workers",
-        "raftlog.broker.partitions.deliveries",
-        "        self._free.subtract(picked)\n        return picked\n",
-        "        return picked\n",
+        "raftlog.broker.partitions.task_table",
+        "        self.move(self.outside(tasks, Place.ENDING, Place.STAGED), Place.HELD)\n",
+        "",
     ),
 )

@@ -61,6 +61,9 @@ REQUESTS: Final[dict[int, type[rpc.Request[Any]]]] = {
         rpc_queues.SettleTasksRequest,
         rpc_queues.DescribeQueuesRequest,
         rpc_queues.AlterQueueRequest,
+        rpc_queues.ReportTasksRequest,
+        rpc_queues.TaskPermitsRequest,
+        rpc_queues.FindTaskRequest,
     )
 }
 ONE_WAY: Final[dict[int, type[rpc.Struct]]] = {

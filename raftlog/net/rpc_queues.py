@@ -15,6 +15,10 @@ from raftlog.record.runs import PackedRuns, Runs
 
 NO_WORKER: Final = ""
 """Whoever cancels tasks has none of them."""
+UNBEGUN_MS: Final = 3_000
+RATE_MIN: Final = 1e-6
+RATE_MAX: Final = 1e6
+NOTE_CHARS_MAX: Final = 200
 
 
 def transactional_id_of(group: str, worker: str) -> str:
@@ -63,6 +67,11 @@ class TakeTasksResponse(Struct, frozen=True):
     gone: Sequence[str] = ()
     """Workers that were lost, and whose users may write in their transactions. Whoever hears it ends these,
     which hold up results."""
+    waited_ms: int = -1
+    """How long the request has been at the broker. -1: the broker knows no field of a request behind
+    ``by_key``."""
+    takes_results: bool = False
+    """Whether all brokers know ``SettledTasks.results``."""
 
 
 class TakeTasksRequest(Request[TakeTasksResponse], frozen=True):
@@ -84,6 +93,14 @@ class TakeTasksRequest(Request[TakeTasksResponse], frozen=True):
     """Once on each new connection, and to each new leader."""
     by_key: bool = False
     """One task of a key at a time, in the order of the log."""
+    by_priority: bool = False
+    """Tasks of a higher priority first."""
+    rate: float = 0.0
+    """So many tasks of the whole queue are given out in a second; 0: there is no limit."""
+    key_rate: float = 0.0
+    """The same for those of one key."""
+    reports: bool = False
+    """The worker says which tasks it begins. The others go back after :data:`UNBEGUN_MS`, without a word."""
 
     api = 84
     response = TakeTasksResponse
@@ -99,11 +116,13 @@ class SettledTasks(Struct, frozen=True):
     one with which the worker got it, the task was not begun."""
     newest_term: int = -1
     """As in HeldTasks."""
+    results: Sequence[tuple[int, bytes]] = ()
+    """(offset, result) for those of ``done`` that have one. The leader writes them to their topic."""
 
     @property
     def count(self) -> int:
         """How many ranges and single tasks it names."""
-        return len(self.done) // 2 + len(self.returned)
+        return len(self.done) // 2 + len(self.returned) + len(self.results)
 
 
 class SettledPartition(Struct, frozen=True):
@@ -142,6 +161,72 @@ class SettleTasksRequest(Request[SettleTasksResponse], frozen=True):
     response = SettleTasksResponse
 
 
+class ReportTasksResponse(Struct, frozen=True):
+    refused: PackedRuns = ()
+    """Those of the begun tasks that are not the worker's."""
+
+
+class ReportTasksRequest(Request[ReportTasksResponse], frozen=True):
+    """To the leader of a partition: a worker begins tasks, or has come so far with some. A task that has gone
+    back because it was not begun in time is the worker's again, unless another one has got it."""
+
+    topic_id: bytes
+    group_id: str
+    worker: str
+    partition: int
+    begun: list[tuple[int, PackedRuns]]
+    """As ``HeldTasks.tasks``."""
+    limit_ms: int = 0
+    """As in TakeTasksRequest."""
+    progress: Sequence[tuple[int, float, str]] = ()
+    """(offset, how much of it is done from 0 to 1, a note)."""
+
+    api = 120
+    response = ReportTasksResponse
+
+
+class TaskPermitsResponse(Struct, frozen=True):
+    count: int
+    """So many tasks may be given out."""
+    wait_ms: int
+    """After this time."""
+
+
+class TaskPermitsRequest(Request[TaskPermitsResponse], frozen=True):
+    """From a broker to the leader of partition 0: it has ``wanted`` tasks of a queue with a rate limit."""
+
+    topic_id: bytes
+    group_id: str
+    rate: float
+    wanted: int
+
+    api = 121
+    response = TaskPermitsResponse
+
+
+class FindTaskResponse(Struct, frozen=True):
+    offset: int = -1
+    """Of the task; -1: the partition knows none."""
+    time_ms: int = 0
+    """When it was written, by the leader's wall clock."""
+    is_full: bool = False
+    """A further id would take the place of one whose task is not finished."""
+
+
+class FindTaskRequest(Request[FindTaskResponse], frozen=True):
+    """To the leader of a partition: the task with an id of its caller's."""
+
+    topic_id: bytes
+    partition: int
+    digest: int
+    """Of the id: the producer id of the task's batch."""
+    confirms: bool = True
+    """A majority confirms that the broker leads, before it says that there is none."""
+
+    api = 122
+    response = FindTaskResponse
+
+
 WAITING: Final = "waiting"
 RUNNING: Final = "running"
 FINISHED: Final = "finished"
@@ -155,6 +240,10 @@ class TaskRow(Struct, frozen=True):
     """WAITING, RUNNING, DELAYED or FINISHED."""
     failed: int
     """How often it has failed."""
+    due_in_ms: int = 0
+    """For how long it is still delayed."""
+    progress: tuple[float, str] | None = None
+    """What its worker has last said."""
 
 
 class QueueRow(Struct, frozen=True):

@@ -42,6 +42,7 @@ from raftlog.net.network import Listener, Runtime
 from raftlog.net.read_pauses import ANSWERS_UNREAD, OVER_BROKER_BUDGET, OVER_CONNECTION_BUDGET, ReadPauses
 from raftlog.net.read_turns import ReadTurns
 from raftlog.net.rpc import HEADER_BYTES_MAX, ProduceRequest, Request, Struct, WireError
+from raftlog.net.rpc_queues import SettleTasksRequest
 from raftlog.net.stream import FrameStream, Limits, logger
 from raftlog.net.tls import ServerTls, is_encrypted, is_private
 from raftlog.security.client_quotas import FETCHED, LOOP_TIME, PRODUCED, ClientQuotas
@@ -233,6 +234,11 @@ class ServerConnection(FrameStream):
             reachability.keep_probing(self._transport)
 
     @property
+    def is_read(self) -> bool:
+        """Whether what the peer sends is read now."""
+        return not self._pauses.reasons
+
+    @property
     def is_reachable(self) -> bool:
         """Whether the peer's machine answers, even if its process does not. False if nobody knows."""
         return self._transport is not None and reachability.is_reachable(self._transport)
@@ -386,7 +392,7 @@ class ServerConnection(FrameStream):
         else:
             raise ProtocolError(f"unexpected frame of kind {kind} from the dialing side")
         if began is not None:
-            if api == ProduceRequest.api:
+            if api in (ProduceRequest.api, SettleTasksRequest.api):  # these bring results
                 self._use_quota(PRODUCED, len(header) + len(payload))
             self._use_quota(LOOP_TIME, quotas.clock() - began)
 

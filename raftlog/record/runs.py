@@ -7,7 +7,9 @@ gaps cost memory.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import accumulate, chain
+from operator import sub
 from typing import Final, Self, TypeAlias
 
 PackedRuns: TypeAlias = tuple[int, ...]
@@ -70,29 +72,23 @@ class Runs:
         Raises:
             ValueError: these numbers describe none.
         """
-        made, at = cls(), 0
         if len(packed) % 2:
             raise ValueError("a set of offsets has an even count of numbers")
-        for position in range(0, len(packed), 2):
-            skip, take = packed[position], packed[position + 1]
-            if skip < (position > 0) or take < 1:
+        made = cls()
+        if packed:
+            if packed[0] < 0 or min(packed[1:]) < 1:
                 raise ValueError("the ranges of a set of offsets do not touch, and none is empty")
-            start = at + skip
-            at = start + take
-            made._starts.append(start)
-            made._ends.append(at)
-            made.size += take
-        if at > OFFSET_MAX:
-            raise ValueError(f"offset {at} is too high")
+            borders = list(accumulate(packed))
+            if borders[-1] > OFFSET_MAX:
+                raise ValueError(f"offset {borders[-1]} is too high")
+            made._starts, made._ends, made.size = borders[::2], borders[1::2], sum(packed[1::2])
         return made
 
     def packed(self) -> PackedRuns:
         """The set as numbers, for :meth:`unpack`."""
-        numbers, at = [], 0
-        for start, end in self:
-            numbers += [start - at, end - start]
-            at = end
-        return tuple(numbers)
+        borders = [0] * (2 * len(self._starts))
+        borders[::2], borders[1::2] = self._starts, self._ends
+        return tuple(map(sub, borders, chain((0,), borders)))
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
         """The ranges, as (first offset, the one after the last), in their order."""
@@ -120,6 +116,19 @@ class Runs:
         """The offsets, one by one."""
         for start, end in self:
             yield from range(start, end)
+
+    def among(self, offsets: Collection[int]) -> list[int]:
+        """Those of these offsets that are in the set, in their order."""
+        if self.size <= len(offsets):
+            return [offset for offset in self.offsets() if offset in offsets]
+        return sorted(offset for offset in offsets if offset in self)
+
+    def complement(self, start: int) -> Runs:
+        """All offsets from ``start`` on that are not in the set, which has only higher ones."""
+        found = Runs()
+        found._starts, found._ends = [start, *self._ends], [*self._starts, OFFSET_MAX]
+        found.size = OFFSET_MAX - start - self.size
+        return found
 
     def first(self, count: int) -> Runs:
         """The lowest offsets, so many at most."""

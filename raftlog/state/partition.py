@@ -38,6 +38,7 @@ from raftlog.state.command import (
     UnknownCommand,
     decode_snapshot,
 )
+from raftlog.state.outbox import OutboxRow, ResultsWritten
 from raftlog.state.producers import (
     Duplicate,
     Outcome,
@@ -57,6 +58,7 @@ from raftlog.state.queues import (
     PartitionQueues,
     QueueRow,
     SettleTasks,
+    SettleWithResults,
     StageTasks,
 )
 
@@ -65,6 +67,8 @@ _COMPACTED_SNAPSHOT_VERSION: Final = 3
 """With volumes. They need feature level 2, so below it snapshots are of version 2."""
 _QUEUES_SNAPSHOT_VERSION: Final = 4
 """With queues, which need feature level 6."""
+_RESULTS_SNAPSHOT_VERSION: Final = 5
+"""With an outbox of results, which needs feature level 7."""
 
 
 class SetLogStart(CommandStruct, frozen=True):
@@ -148,6 +152,8 @@ Command: TypeAlias = (
     | SettleTasks
     | StageTasks
     | DeleteQueue
+    | SettleWithResults
+    | ResultsWritten
 )
 
 _codec: Final[CommandCodec[Command]] = CommandCodec(
@@ -163,6 +169,8 @@ _codec: Final[CommandCodec[Command]] = CommandCodec(
     SettleTasks,
     StageTasks,
     DeleteQueue,
+    SettleWithResults,
+    ResultsWritten,
 )
 
 
@@ -207,6 +215,10 @@ class _CompactedSnapshot(_Snapshot, frozen=True):
 class _QueuesSnapshot(_CompactedSnapshot, frozen=True):
     queues: tuple[tuple[str, QueueRow], ...]
     finishing: tuple[tuple[int, Finishing], ...]
+
+
+class _ResultsSnapshot(_QueuesSnapshot, frozen=True):
+    outbox: OutboxRow
 
 
 class PartitionState:
@@ -612,6 +624,9 @@ class PartitionState:
             return None
         if isinstance(command, ExpireProducers):
             return self._expire(command.before_ms)
+        if isinstance(command, ResultsWritten):
+            self.queues.outbox.apply(command)
+            return None
         if isinstance(command, StageTasks):
             self._admit(command.producer_id, command.epoch, time_ms)
         self.queues.apply(command, self.log_start, time_ms)
@@ -672,8 +687,14 @@ class PartitionState:
             list(self.open.items()),
             self.aborted.packed(),
         )
+        volumes = self.volumes, self.volumes_only
+        if self.queues.outbox:
+            rows, finishing = self.queues.rows()
+            outbox = self.queues.outbox.row()
+            return msgspec.msgpack.encode(
+                _ResultsSnapshot(_RESULTS_SNAPSHOT_VERSION, *state, *volumes, rows, finishing, outbox)
+            )
         if self.queues:
-            volumes = self.volumes, self.volumes_only
             return msgspec.msgpack.encode(
                 _QueuesSnapshot(_QUEUES_SNAPSHOT_VERSION, *state, *volumes, *self.queues.rows())
             )
@@ -693,6 +714,7 @@ class PartitionState:
         newer: dict[int, type[_Snapshot]] = {
             _COMPACTED_SNAPSHOT_VERSION: _CompactedSnapshot,
             _QUEUES_SNAPSHOT_VERSION: _QueuesSnapshot,
+            _RESULTS_SNAPSHOT_VERSION: _ResultsSnapshot,
         }
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, newer)
         restored = cls()
@@ -706,7 +728,8 @@ class PartitionState:
             restored.volumes = state.volumes
             restored.volumes_only = state.volumes_only
         if isinstance(state, _QueuesSnapshot):
-            restored.queues = PartitionQueues.restore(state.queues, state.finishing)
+            outbox = state.outbox if isinstance(state, _ResultsSnapshot) else None
+            restored.queues = PartitionQueues.restore(state.queues, state.finishing, outbox)
         return restored
 
     def __eq__(self, other: object) -> bool:

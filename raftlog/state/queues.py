@@ -23,6 +23,7 @@ import msgspec
 from raftlog.errors import ConfigError, GroupNotEmpty, OffsetOutOfRange, RaftlogError, TaskLost, UnknownQueue
 from raftlog.record.runs import OFFSET_MAX, PackedRuns, Runs
 from raftlog.state.command import CommandStruct
+from raftlog.state.outbox import Outbox, OutboxRow, Result
 
 QUEUES_MAX: Final = 1_000
 """In one partition. Part of the state machine, like the next one: another number needs a new feature
@@ -55,6 +56,14 @@ class SettleTasks(CommandStruct, frozen=True):
     done: PackedRuns
     returned: tuple[tuple[int, int, int], ...] = ()
     """(offset, attempts, leader time before which it is not given out again)."""
+
+
+class SettleWithResults(SettleTasks, frozen=True):
+    """The same, and some of the finished tasks have results. These join the partition's outbox."""
+
+    type = 12
+    needs_level = 7
+    results: tuple[Result, ...] = ()
 
 
 class StageTasks(CommandStruct, frozen=True):
@@ -114,11 +123,6 @@ class QueueState:
         self.staged = Runs()
         """Tasks that open transactions finish."""
         self.keeps = keeps
-
-    @property
-    def run_count(self) -> int:
-        """How much memory it takes: ranges of finished tasks, and tasks that have failed."""
-        return len(self.done) + len(self.returned)
 
     def is_done(self, offset: int) -> bool:
         """Whether this task is finished."""
@@ -186,13 +190,15 @@ class PartitionQueues:
     """The queues of one partition, and the tasks that open transactions finish.
 
     ``by_group`` has the queues, ``finishing`` maps the id of a producer to what its transaction finishes.
+    ``outbox`` has results that are not in their topic yet, also of queues that were deleted since.
     """
 
-    __slots__ = ("by_group", "finishing")
+    __slots__ = ("by_group", "finishing", "outbox")
 
     def __init__(self) -> None:
         self.by_group: dict[str, QueueState] = {}
         self.finishing: dict[int, Finishing] = {}
+        self.outbox = Outbox()
 
     def __bool__(self) -> bool:
         return bool(self.by_group)
@@ -265,6 +271,8 @@ class PartitionQueues:
             queue.finish(Runs.unpack(command.done))
             for offset, attempts, due_ms in command.returned:
                 queue.give_back(offset, attempts, due_ms)
+            if isinstance(command, SettleWithResults):
+                self.outbox.add(command.results)
         elif isinstance(command, StageTasks):
             self._stage(command, time_ms)
         else:
@@ -318,6 +326,7 @@ class PartitionQueues:
         copied = PartitionQueues()
         copied.by_group = {group: queue.copy() for group, queue in self.by_group.items()}
         copied.finishing = self.finishing.copy()
+        copied.outbox = Outbox(self.outbox.row())
         return copied
 
     def rows(self) -> tuple[tuple[tuple[str, QueueRow], ...], tuple[tuple[int, Finishing], ...]]:
@@ -327,12 +336,15 @@ class PartitionQueues:
 
     @classmethod
     def restore(
-        cls, queues: Iterable[tuple[str, QueueRow]], finishing: Iterable[tuple[int, Finishing]]
+        cls,
+        queues: Iterable[tuple[str, QueueRow]],
+        finishing: Iterable[tuple[int, Finishing]],
+        outbox: OutboxRow | None = None,
     ) -> PartitionQueues:
         """What :meth:`rows` has returned."""
         restored = cls()
         restored.by_group = {group: QueueState.restore(row) for group, row in queues}
-        restored.finishing = dict(finishing)
+        restored.finishing, restored.outbox = dict(finishing), Outbox(outbox)
         for each in restored.finishing.values():
             for group, packed in each.tasks.items():
                 restored.by_group[group].staged.update(Runs.unpack(packed))

@@ -272,6 +272,18 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
             (on_group(READ), on_topic(READ), on_id(WRITE)),
         ),
     ],
+    rpc_queues.ReportTasksRequest: [
+        Row(
+            lambda ids: rpc_queues.ReportTasksRequest(ids.topic, GROUP, "w", 0, []),
+            (on_group(READ), on_topic(READ)),
+        )
+    ],
+    rpc_queues.FindTaskRequest: [
+        Row(lambda ids: rpc_queues.FindTaskRequest(ids.topic, 0, 1), (on_topic(DESCRIBE),))
+    ],
+    rpc_queues.TaskPermitsRequest: [
+        Row(lambda ids: rpc_queues.TaskPermitsRequest(ids.topic, GROUP, 1, 1), None)
+    ],
     rpc_queues.DescribeQueuesRequest: [
         Row(lambda ids: rpc_queues.DescribeQueuesRequest(None, [GROUP]), (on_group(DESCRIBE),)),
         Row(

@@ -174,7 +174,7 @@ def test_tasks_that_a_worker_names_cost_no_more_than_it_has_sent(world, monkeypa
 
 
 def test_failures_do_not_grow_with_the_topic(world, monkeypatch):
-    monkeypatch.setattr(deliveries, "GAPS_MAX", 5)
+    monkeypatch.setattr(deliveries, "FAILED_MAX", 5)
     put(world, 0, 40, size=40)
     world.call(world.ann, world.open())
 

@@ -1,14 +1,8 @@
 """Who works on which task of a queue, as the leader of one partition knows it.
 
 This is the leader's memory only. It avoids that two workers do the same, and nothing that has to be right
-depends on it: what is finished is in the log (``raftlog/state/queues.py``). A task goes through these sets::
-
-    unlooked --look--> free --give--> leased --settle--> finished, in the log
-                        ^                |
-                        +--- paused <----+--- it has failed, its worker is gone, or it took too long
-
-Markers of transactions, aborted records and what compaction has removed take offsets, too. Those are *gone*,
-and finished with the tasks beside them.
+depends on it: what is finished is in the log (``raftlog/state/queues.py``). ``task_finder`` reads which
+offsets are tasks, and the methods here move them between the places of ``task_table``.
 
 A new leader does not know who has what. It holds back the older tasks until workers have told it
 (:meth:`Deliveries.claim`), and for as long as they still do.
@@ -20,26 +14,26 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from heapq import heappop, heappush
 from itertools import chain
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftlog.broker.partitions.key_order import KeyOrder
-from raftlog.broker.partitions.record_replica import RecordReplica
-from raftlog.broker.partitions.time_limits import OUTDATED_MAX, TimeLimits
+from raftlog.broker.partitions.priorities import Priorities
+from raftlog.broker.partitions.record_replica import RecordReplica, ignore_result
+from raftlog.broker.partitions.task_finder import Found, TaskFinder, batches_of, is_plain
+from raftlog.broker.partitions.task_table import Place, TaskTable
+from raftlog.broker.partitions.task_times import TaskTimes
 from raftlog.broker.replication.replica import Done
 from raftlog.errors import Busy, DamagedData, RaftlogError, TaskLost
 from raftlog.net.rpc import CommittedBefore
-from raftlog.net.rpc_queues import DELAYED, FINISHED, NO_WORKER, RUNNING, WAITING
-from raftlog.record.batch import BatchHeader
-from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, frame_length
-from raftlog.record.gap import is_gap, offsets_between
-from raftlog.record.record_keys import keys_of
+from raftlog.net.rpc_queues import DELAYED, FINISHED, NO_WORKER, RUNNING, WAITING, TaskRow
+from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, frame_length
+from raftlog.record.gap import offsets_between
 from raftlog.record.runs import OFFSET_MAX, PackedRuns, Runs
-from raftlog.state.queues import QueueState, SettleTasks, StageTasks
+from raftlog.state.outbox import Result
+from raftlog.state.queues import QueueState, SettleTasks, SettleWithResults, StageTasks
 from raftlog.state.transactions import Identity
-from raftlog.storage.segments.segment import batch_base_offset, batch_fields, is_marker
-from raftlog.storage.volumes.replica_volumes import VolumeFrames
+from raftlog.storage.segments.segment import batch_base_offset, batch_fields
 
 logger = logging.getLogger("raftlog.broker")
 
@@ -47,15 +41,22 @@ CLAIM_MS: Final = 2_000
 """A new leader gives out older tasks when nobody has claimed any for this long."""
 CLAIM_MS_MAX: Final = 30_000
 """It waits no longer than this, even if some still do."""
-GAPS_MAX: Final = 100_000
-"""With so many gaps between finished tasks, and tasks that have failed, only the oldest ones are given
-out. With twice as many, the first failure of further tasks is not counted."""
+GAPS_MAX: Final = 1_000_000
+"""With so many gaps between finished tasks, or so many times at which tasks are due, only the oldest ones
+are given out."""
+FAILED_MAX: Final = 100_000
+"""The same with so many tasks that have failed. With twice as many, the first failure of further tasks is not
+counted."""
 FILL_MAX: Final = 10_000
 """So many tasks a worker gets beyond those that it wants, because they are in the same batch."""
-_READ_BYTES: Final = 256 << 10
+_READS_MAX: Final = 32
+"""After so many reads a look ends, and the next one goes on."""
 _COUNTED_MAX: Final = 10_000
-_TIMER_S_MAX: Final = 3600.0
-_KIND_AT: Final = 12
+_TIMER_S_MAX: Final = 60.0
+"""The wall clock may be set meanwhile."""
+_RESULT_BYTES_MAX: Final = 1 << 20
+"""A command with so many bytes of results takes no further ones."""
+_UNAVAILABLE: Final = Place.NO_TASK, Place.HELD, Place.ENDING, Place.STAGED
 
 
 class Given(NamedTuple):
@@ -130,7 +131,8 @@ class Deliveries:
 
     Attributes:
         leases: worker -> the tasks that it has.
-        keys: the order of tasks with the same key; None: there is none.
+        keys: the lines of tasks with the same key; None: there are none.
+        priorities: None: the oldest tasks go first.
     """
 
     def __init__(
@@ -145,7 +147,6 @@ class Deliveries:
     ) -> None:
         self.group: Final = group
         self.partition: Final = replica.log.spec.partition
-        self.leases: dict[str, Runs] = {}
         self._replica = replica
         self._news = news
         self._end_before = end_before
@@ -153,31 +154,28 @@ class Deliveries:
         queue = self._queue
         self._start = queue.start
         """Nothing below is known here any more."""
-        self._free = Runs()
-        self._unlooked = Runs([(queue.start, OFFSET_MAX)]).without(queue.done)
-        self._gone = Runs()
-        self._leased = Runs()
+        self._finder = TaskFinder(replica, queue)
+        self._table = TaskTable()
+        self._table.move(queue.staged, Place.STAGED)
+        self._free: Final = self._table[Place.FREE]
+        self.leases: Final = self._table.leases
+        self.keys: KeyOrder | None = None
+        self.priorities: Priorities | None = None
         self._suspects = Runs()
         """Tasks that may have killed a worker. They are given out alone, so that they take no others with
         them."""
         self._attempts_max: dict[str, int] = {}
         """Worker -> with how many attempts its tasks are finished, for those who leave that to the broker. 0:
         somebody writes dead letters for them."""
-        self._in_transactions = queue.staged.copy()
-        """What open transactions finish, as far as that is committed."""
-        self.keys: KeyOrder | None = None
-        self._paused: dict[int, int] = {}
-        """Offset -> when it may be given out."""
-        self._limits = TimeLimits()
         self._cancelling = Runs()
-        """Those of ``_in_transactions`` that are finished by somebody who does not have them."""
-        self._due: list[tuple[int, int]] = []
-        """(time, offset) of pauses; outdated ones are ignored."""
+        """Tasks that a transaction finishes for somebody who does not have them."""
+        self._progress: dict[int, tuple[float, str]] = {}
+        self._due = TaskTimes()
+        """By the wall clock, as the tasks say."""
+        self._pauses = TaskTimes()
+        self._limits = TaskTimes()
         self._timer: asyncio.TimerHandle | None = None
-        self._settling = Runs()
-        self._returning: dict[int, tuple[int, int]] = {}
-        self._answers: list[tuple[str, Runs, PackedRuns, Done]] = []
-        """(worker, what it has finished, what was refused, who waits) for the next command."""
+        self._next = _Settlement()
         self._claims_below = claims_below
         self._claims_end_max = since_ms + CLAIM_MS_MAX
         self._claims_end = since_ms + CLAIM_MS
@@ -195,115 +193,121 @@ class Deliveries:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
-        answers, self._answers = self._answers, []
-        for *_, answered in answers:
-            answered(None, error)
+        settlement, self._next = self._next, _Settlement()
+        settlement.answer(error)
+
+    def arrange(self, *, by_key: bool, by_priority: bool, has_key_rate: bool) -> None:
+        """From now on give out one task of a key at a time, or those of a higher priority first, or be ready
+        to limit the rate of each key. None of these ends before the leadership does."""
+        keys, priorities = self.keys, self.priorities
+        has_lines = keys is not None and keys.is_ordered >= by_key
+        if (has_lines or not (by_key or has_key_rate)) and (priorities is not None or not by_priority):
+            return
+        if by_key or has_key_rate or keys is not None:
+            self.keys = KeyOrder(is_ordered=by_key or (keys is not None and keys.is_ordered))
+        if by_priority or priorities is not None:
+            self.priorities = Priorities()
+        self._finder.wants_keys = self.keys is not None
+        self._finder.wants_priorities = self.priorities is not None
+        self._finder.begin_again(self._queue)
+        for place in (Place.FREE, Place.DELAYED, Place.BEHIND):
+            self._table.move(self._table[place].copy(), Place.UNSEEN)
 
     # -- look ------------------------------------------------------------------------------------------------
 
     @property
     def available(self) -> int:
         """About how many tasks may be given out now. More than 0 if there is one."""
-        end = self._replica.machine.last_stable_offset
-        is_full = self.keys is not None and self.keys.is_full
-        unlooked = 0 if is_full else sum(b - a for a, b in self._unlooked.within(self._held_below, end))
-        return self._free.size + offsets_between(0, unlooked)
+        if self._has_too_many_times:
+            return self._free.size
+        unread = self._finder.count(self._held_below, self._replica.machine.last_stable_offset)
+        return self._free.size + offsets_between(0, unread)
+
+    @property
+    def free(self) -> int:
+        """How many tasks are known that may be given out now."""
+        return self._free.size
+
+    @property
+    def held(self) -> int:
+        """How many tasks workers have."""
+        return self._table.leased.size
 
     @property
     def _held_below(self) -> int:
-        """Tasks below are not given out yet. If they have an order, the later ones have to wait, too."""
+        """Tasks below are not given out yet. If keys have lines, the later ones have to wait, too."""
         return OFFSET_MAX - 1 if self._claims_below and self.keys is not None else self._claims_below
 
-    async def _look(self, wanted: int) -> None:
-        """Find tasks, until so many are free or all committed records were looked at."""
-        replica = self._replica
-        while self._free.size < wanted and not self._is_closed:
-            if len(self._paused) >= GAPS_MAX or (self.keys is not None and self.keys.is_full):
-                return
-            end = replica.machine.last_stable_offset
-            start = next((first for first, _ in self._unlooked.within(self._held_below, end)), None)
-            if start is None:
-                return
+    @property
+    def _has_too_many_times(self) -> bool:
+        return len(self._due) >= GAPS_MAX
+
+    async def look(self, wanted: int) -> bool:
+        """Find tasks, until so many are free or all committed records were looked at; with priorities, until
+        all were. Returns False if that takes further looks.
+
+        Raises:
+            NotLeader, StorageFailed, DamagedData: as :meth:`give`.
+        """
+        finder = self._finder
+        for number in range(_READS_MAX):
+            end = self._replica.machine.last_stable_offset
+            start = finder.first(self._held_below, end)
+            has_enough = self._free.size >= wanted and self.priorities is None
+            if start is None or has_enough or self._has_too_many_times or self._is_closed:
+                return True
+            if number:
+                await asyncio.sleep(0)  # the log's end is in memory, and others need the loop, too
             try:
-                found = await self._read(start)
+                frames = await finder.read(start)
             except DamagedData:
-                if not self._skip_missing(start):
+                if not finder.skip_missing(start):
                     raise
             else:
-                if not self._is_closed and not self._sort(start, found, end):
-                    return
-
-    async def _read(self, offset: int) -> list[Buffer]:
-        replica = self._replica
-        found = replica.log.try_read(offset, replica.node.applied, _READ_BYTES)
-        return await replica.read(offset, _READ_BYTES) if found is None else found
-
-    def _skip_missing(self, offset: int) -> bool:
-        """Pass over records that nobody has any more: nobody can do these tasks, and others can be done."""
-        lost = self._replica.log.missing_ranges()
-        if offset < self._replica.log.start_offset:  # the archive lacks a volume
-            volumes = self._replica.find_volumes(offset, offset + 1)
-            lost += [(volume.base_offset, volume.end_offset) for volume in volumes]
-        for first, end in lost:
-            if first <= offset < end:
-                self._unlooked.remove(first, end)
-                return True
+                if not self._is_closed and finder.first(self._held_below, end) == start:
+                    found = finder.sort(frames, start, end)
+                    if found is None:
+                        return True
+                    self._take_in(found)
         return False
 
-    def _sort(self, start: int, found: list[Buffer], end: int) -> bool:
-        """Find out which offsets from ``start`` on are tasks. Returns False if there is no batch."""
-        is_clean = isinstance(found, VolumeFrames)
-        aborted = [] if is_clean else self._replica.machine.aborted_in(start, end)
-        position, tasks = start, Runs()
-        for buffer, at in _batches(found):
-            base = batch_base_offset(buffer, at)
-            following, _ = batch_fields(buffer, at)
-            if base >= end:
-                break
-            if following <= position:
-                continue
-            if base > position:
-                self._gone.add(position, base)
-                position = base
-            if is_marker(buffer, at) or is_gap(buffer, at) or (aborted and _is_aborted(buffer, at, aborted)):
-                self._gone.add(position, following)
-            else:
-                tasks.add(position, following)
-                if self.keys is not None:
-                    self._line_up(self.keys, buffer, at, position)
-            position = following
-        self._unlooked.remove(start, position)
-        queue = self._queue
-        returned = queue.returned
-        if returned:
-            now_ms, leader_ms = self._replica.host.now_ms(), self._replica.leader_time_ms()
-            for offset in _among(returned, tasks):
-                if offset not in self._paused:
-                    self._suspects.add(offset, offset + 1)
-                    self._pause(offset, now_ms + returned[offset][1] - leader_ms)
-        self._offer(tasks)
-        return position > start
+    def _take_in(self, found: Found) -> None:
+        queue, host = self._queue, self._replica.host
+        self._table.move(self._table.outside(found.others, *_UNAVAILABLE), Place.NO_TASK)
+        if self.keys is not None:
+            self.keys.add(each for each in found.keys if not queue.is_done(each[0]))
+        if self.priorities is not None:
+            for priority, offsets in found.priorities.items():
+                self.priorities.add(priority, Runs.of(offsets))
+        wall_ms = host.wall_ms()
+        for due_ms, offsets in found.due.items():
+            if due_ms > wall_ms:
+                self._due.set(Runs.of(offsets), due_ms)
+        for offset in found.tasks.among(queue.returned):
+            if self._pauses.time_of(offset) is None:
+                self._suspects.add(offset, offset + 1)
+                self._pause(offset, queue.returned[offset][1] - self._replica.leader_time_ms())
+        self._place(found.tasks)
+        if self._table[Place.DELAYED]:
+            self._set_timer()
 
-    def _line_up(self, keys: KeyOrder, buffer: Buffer, at: int, position: int) -> None:
-        """Let the tasks of a batch join the lines of their keys."""
-        batch = memoryview(buffer)[at + FRAME_HEADER_BYTES : at + frame_length(buffer, at)]
-        queue = self._queue
-        for offset, key in keys_of(batch, BatchHeader.parse(batch)):
-            if offset >= position and key is not None and not queue.is_done(offset):
-                keys.add(offset, key)
-
-    def _offer(self, tasks: Runs) -> None:
-        """Let those of the tasks be given out that nobody has, and that need not wait."""
-        queue, keys, paused = self._queue, self.keys, self._paused
-        found = Runs(tasks.within(queue.start, OFFSET_MAX))
-        for taken in (queue.done, queue.staged, self._leased, self._settling):
-            if taken:
-                found = found.without(taken)
-        if keys is not None:
-            found.subtract(keys.waiting_among(found))
-        for offset in _among(paused, found):
-            found.remove(offset, offset + 1)
-        self._free.update(found)
+    def _place(self, tasks: Runs) -> None:
+        """Let those of the tasks that nobody has be given out, now or when their turn comes."""
+        if not tasks:
+            return
+        queue, table = self._queue, self._table
+        found = table.outside(Runs(tasks.within(queue.start, OFFSET_MAX)), *_UNAVAILABLE)
+        found = found.without(queue.done).without(self._finder.unread)
+        for times in (self._due, self._pauses):
+            if delayed := times.among(found):
+                table.move(delayed, Place.DELAYED)
+                found.subtract(delayed)
+        if self.keys is not None and (behind := found.common(self.keys.behind)):
+            table.move(behind, Place.BEHIND)
+            found.subtract(behind)
+        table.move(found, Place.FREE)
+        if self.priorities is not None:
+            self.priorities.offer(found)
 
     # -- give ------------------------------------------------------------------------------------------------
 
@@ -311,27 +315,27 @@ class Deliveries:
         """Give a worker all records of a batch that was just committed. ``limit_ms`` is as for :meth:`give`.
 
         Returns:
-            False if this takes a closer look: there are older tasks, or they may have to wait for others, or
-            are none.
+            False if this takes a closer look: there are older tasks, or they may have to wait, or are none.
         """
         machine = self._replica.machine
         queue = machine.queues.by_group.get(self.group)
         if (
             queue is None
-            or queue.run_count >= GAPS_MAX
+            or _is_full(queue)
             or self.keys is not None
+            or self.priorities is not None
             or self._free
-            or next(iter(self._unlooked))[0] < first
+            or self._finder.first(0, OFFSET_MAX) != first
             or machine.last_stable_offset < end
-            or is_marker(frame, 0)
-            or is_gap(frame)
+            or not is_plain(frame)
         ):
             return False
-        self._unlooked.remove(first, end)
-        self.leases.setdefault(worker, Runs()).add(first, end)
-        self._leased.add(first, end)
-        if limit_ms:
-            self._limit(Runs([(first, end)]), limit_ms)
+        tasks = self._table.outside(Runs([(first, end)]), Place.ENDING, Place.STAGED)
+        if tasks.size < end - first:
+            return False
+        self._finder.unread.remove(first, end)
+        self._table.lease(worker, tasks)
+        self._limit(tasks, limit_ms)
         return True
 
     async def give(
@@ -341,8 +345,10 @@ class Deliveries:
         bytes_max: int,
         limit_ms: int,
         terms: Terms | None = None,
+        *,
+        key_rate: float = 0.0,
     ) -> Given | None:
-        """Give tasks to a worker: the oldest that nobody has. None: there are none.
+        """Give tasks to a worker: the first that nobody has. None: there are none.
 
         Args:
             worker: its id.
@@ -350,12 +356,15 @@ class Deliveries:
             bytes_max: soft limit for the records.
             limit_ms: for how long it may have them; 0: there is no limit.
             terms: None: those of our own workers, who decide themselves what becomes of failed tasks.
+            key_rate: so many tasks of a key are given out in a second; 0: there is no limit.
 
         Raises:
             NotLeader: the leadership has ended meanwhile.
             StorageFailed, DamagedData: the records cannot be read now.
         """
-        await self._look(room)
+        if not await self.look(room) and (self.priorities is not None or not self._free):
+            self._news.wake()
+            return None
         if self._is_closed:
             return None
         self.flush()  # the attempts of tasks that were just given back count
@@ -364,53 +373,58 @@ class Deliveries:
         if write_dead_letters is not None:
             self._hand_over_spent(attempts_max, write_dead_letters)
         picked = self._pick(room, attempts_max)
+        if self.keys is not None and (key_rate or not self.keys.is_ordered):
+            picked = self._keep_key_rate(self.keys, picked, key_rate)
         if not picked:
             return None
         if terms is not None:
             self._attempts_max[worker] = attempts_max if write_dead_letters is None else 0
-        own = self.leases.setdefault(worker, Runs())
-        own.update(picked)
-        self._leased.update(picked)
+        self._table.lease(worker, picked)
+        own = self.leases[worker]
         frames: list[Buffer] = []
-        covered, is_read = Runs(), False
+        covered, removed, is_read = Runs(), Runs(), False
         try:
-            frames = await self._read_tasks(picked, covered, bytes_max, terms)
+            frames = await self._read_tasks(picked, covered, removed, bytes_max, terms)
             queue = self._queue  # raises if another broker leads by now
             is_read = True
             if terms is not None and terms.fills and frames and self.leases.get(worker) is own:
                 rest = self._pick_rest(picked, frames[-1], attempts_max)
-                for tasks in (picked, covered, own, self._leased):
-                    tasks.update(rest)
+                self._table.lease(worker, rest)
+                covered.update(rest)
         finally:
             if not self._is_closed:
-                removed = covered.common(self._gone)
                 self._let_go(worker, removed)
-                self.take_back(worker, picked.without(covered if is_read else removed))
+                self.take_back(worker, picked.without(covered) if is_read else picked)
         if self.leases.get(worker) is not own:
             return None  # it has gone meanwhile, and others may have these tasks
-        given = covered.without(self._gone).common(own)
-        failed = [(offset, queue.attempts(offset)) for offset in _among(queue.returned, given)]
+        given = covered.common(own)
+        failed = [(offset, queue.attempts(offset)) for offset in given.among(queue.returned)]
         self._limit(given, limit_ms)
         return Given(given, frames, failed, bool(given.common(self._suspects))) if given else None
+
+    @property
+    def priority(self) -> int:
+        """That of the next task."""
+        return 0 if self.priorities is None else self.priorities.first(self._free, 1)[0]
 
     def _hand_over_spent(self, attempts_max: int, write_dead_letters: Callable[[Runs], None]) -> None:
         queue = self._queue
         spent = Runs.of(
-            each for each in _among(queue.returned, self._free) if queue.attempts(each) >= attempts_max
+            each for each in self._free.among(queue.returned) if queue.attempts(each) >= attempts_max
         )
         if spent:
-            self._free.subtract(spent)
-            self._leased.update(spent)
-            self.leases.setdefault(DEAD_LETTER_WRITER, Runs()).update(spent)
+            self._table.lease(DEAD_LETTER_WRITER, spent)
             write_dead_letters(spent)
 
     def _pick(self, room: int, attempts_max: int) -> Runs:
-        """Take the first free tasks; of those that may have killed a worker, only one."""
+        """The first free tasks; of those that may have killed a worker, only one."""
         queue, picked = self._queue, Runs()
-        end = OFFSET_MAX
-        if queue.run_count >= GAPS_MAX:
+        end, free = OFFSET_MAX, self._free
+        if _is_full(queue):
             end = max(queue.done.end, max(queue.returned, default=0) + 1)
-        for start, following in self._free.within(0, end):
+        elif self.priorities is not None:
+            _, free = self.priorities.first(free, room)
+        for start, following in free.within(0, end):
             suspect = self._find_suspect(start, following, attempts_max)
             if suspect is not None:
                 if suspect == start and not picked:
@@ -420,8 +434,21 @@ class Deliveries:
             picked.add(start, min(following, start + room - picked.size))
             if suspect is not None or picked.size >= room:
                 break
-        self._free.subtract(picked)
         return picked
+
+    def _keep_key_rate(self, keys: KeyOrder, picked: Runs, key_rate: float) -> Runs:
+        """Those of the tasks whose keys may begin another one. The others pause."""
+        now_ms = self._replica.host.now_ms()
+        early, following = keys.begin(picked, now_ms, 1000 / key_rate if key_rate else 0.0)
+        for offset, due_ms in early.items():
+            self._pause(offset, due_ms - now_ms)
+        paused = Runs.of(early)
+        if paused or following:
+            self._place(paused)
+            self._place(following)
+            self._set_timer()
+            self._news.wake()
+        return picked.without(paused)
 
     def _find_suspect(self, start: int, end: int, attempts_max: int) -> int | None:
         """The first of these tasks that is given out alone. If the broker counts the attempts, that is one
@@ -429,48 +456,49 @@ class Deliveries:
         if not attempts_max:
             return next((first for first, _ in self._suspects.within(start, end)), None)
         queue = self._queue
-        failed = _among(queue.returned, Runs([(start, end)]))
+        failed = Runs([(start, end)]).among(queue.returned)
         return next((each for each in failed if queue.attempts(each) >= attempts_max - 1), None)
 
     def _pick_rest(self, picked: Runs, last: Buffer, attempts_max: int) -> Runs:
-        """Take the free tasks behind these that are in the last batch, too."""
-        start, end = picked.end, min(batch_fields(last, 0)[0], picked.end + FILL_MAX)
-        if start >= end or self._find_suspect(start - 1, start, attempts_max) is not None:
+        """The free tasks behind these that are in the last batch, too."""
+        start = max(picked.end, batch_base_offset(last, 0))
+        end = min(batch_fields(last, 0)[0], start + FILL_MAX)
+        if start >= end or self.keys is not None:
+            return Runs()
+        if self._find_suspect(start - 1, start, attempts_max) is not None:
             return Runs()
         suspect = self._find_suspect(start, end, attempts_max)
-        rest = Runs(self._free.within(start, end if suspect is None else suspect))
-        self._free.subtract(rest)
-        return rest
+        return Runs(self._free.within(start, end if suspect is None else suspect))
 
     async def measure(self) -> int:
         """How many bytes there are from the first free task on, as far as one read reaches."""
-        await self._look(1)
+        await self.look(1)
         first = next(iter(self._free), None)
         if first is None or self._is_closed:
             return 0
-        batches = _batches(await self._read(first[0]))
+        batches = batches_of(await self._finder.read(first[0]))
         return sum(frame_length(buffer, at) - FRAME_HEADER_BYTES for buffer, at in batches)
 
     async def _read_tasks(
-        self, picked: Runs, covered: Runs, bytes_max: int, terms: Terms | None
+        self, picked: Runs, covered: Runs, removed: Runs, bytes_max: int, terms: Terms | None
     ) -> list[Buffer]:
-        """Read the batches that have these tasks, and add to ``covered`` which ones were read."""
+        """Read the batches that have these tasks. Add to ``covered`` which ones were read, and to ``removed``
+        those of them that compaction has removed."""
         frames: list[Buffer] = []
         size = 0
         while size < bytes_max or not frames:
             start = next((first for first, _ in picked.without(covered)), None)
             if start is None:
                 break
-            found = await self._read(start)
+            found = await self._finder.read(start)
             position = start
-            for buffer, at in _batches(found):
+            for buffer, at in batches_of(found):
                 base, (following, _) = batch_base_offset(buffer, at), batch_fields(buffer, at)
                 if following <= position:
                     continue
-                if base > position:  # compaction has removed what was there
-                    removed = Runs(picked.within(position, base))
-                    self._gone.update(removed)
-                    covered.update(removed)
+                if base > position:
+                    for tasks in (covered, removed):
+                        tasks.update(Runs(picked.within(position, base)))
                 if picked.overlaps(max(base, position), following):
                     length = frame_length(buffer, at)
                     is_too_much = size + length > bytes_max and (frames or not terms or not terms.exceeds)
@@ -487,37 +515,26 @@ class Deliveries:
         return frames
 
     def take_back(self, worker: str, tasks: Runs) -> None:
-        """A worker did not get these tasks, or has not begun them."""
-        own = self.leases.get(worker)
-        if own is None or not tasks:
-            return
-        tasks = tasks.common(own)
-        own.subtract(tasks)
-        if not own:
-            del self.leases[worker]
-        self._release(tasks)
+        """A worker does not have these tasks any more, or did not get them."""
+        tasks = self._table.end_lease(worker, tasks)
+        if tasks:
+            self._forget_work(tasks)
+            self._place(tasks)
+            self._news.wake()
+
+    def _forget_work(self, tasks: Runs) -> None:
+        self._limits.remove(tasks)
+        for offset in tasks.among(self._progress):
+            del self._progress[offset]
 
     def _let_go(self, worker: str, removed: Runs) -> None:
         """Compaction has removed these tasks since they were looked at. They are finished with those beside
         them, and hold up no others of their keys."""
-        own = self.leases.get(worker)
-        if own is None or not removed:
-            return
-        own.subtract(removed)
-        if not own:
-            del self.leases[worker]
-        self._leased.subtract(removed)
-        self._suspects.subtract(removed)
-        if self.keys is not None:
-            self._offer(self.keys.finish(removed))
-        self._news.wake()
-
-    def _release(self, tasks: Runs) -> None:
-        """Nobody has these tasks any more."""
-        self._leased.subtract(tasks)
-        self._limits.remove(tasks)
-        self._offer(tasks)
-        self._news.wake()
+        removed = self._table.outside(self._table.end_lease(worker, removed), Place.ENDING, Place.STAGED)
+        if removed:
+            self._table.move(removed, Place.NO_TASK)
+            self._forget(removed)
+            self._news.wake()
 
     # -- workers ---------------------------------------------------------------------------------------------
 
@@ -532,40 +549,39 @@ class Deliveries:
             ValueError: these are no sets of offsets.
         """
         queue, end = self._queue, self._replica.machine.next_offset
-        own = self.leases.get(worker, Runs())
         ranges: dict[int, list[tuple[int, int]]] = {}
         for attempt, packed in held:
             ranges.setdefault(attempt, []).extend(Runs.unpack(packed))
         by_attempt = {attempt: Runs(sorted(each)) for attempt, each in ranges.items()}
         named = Runs(sorted(chain.from_iterable(ranges.values())))
-        tasks = Runs(named.within(queue.start, end)).without(queue.done).without(own)
-        failed = _among(queue.returned, tasks)
+        tasks = Runs(named.within(queue.start, end)).without(queue.done).without(self._table.of(worker))
+        failed = tasks.among(queue.returned)
         claimed = tasks.common(by_attempt.get(1, Runs())).without(Runs.of(failed))
         claimed.update(
             Runs.of(each for each in failed if each in by_attempt.get(queue.attempts(each) + 1, ()))
         )
-        claimed = claimed.without(self._leased)
+        claimed = self._table.outside(claimed.without(self._table.leased), Place.NO_TASK)
         lost = tasks.without(claimed)
         lost.update(Runs(named.within(end, OFFSET_MAX)))
-        if claimed:
-            self.leases.setdefault(worker, own).update(claimed)
-            self._leased.update(claimed)
-            self._free.subtract(claimed)
-            self._limit(claimed, limit_ms)
-        now_ms = self._replica.host.now_ms()
+        self._table.lease(worker, claimed)
+        self._limit(claimed, limit_ms)
         if self._claims_below:
-            self._claims_end = min(now_ms + CLAIM_MS, self._claims_end_max)
+            self._claims_end = min(self._replica.host.now_ms() + CLAIM_MS, self._claims_end_max)
         return lost
+
+    def note_progress(self, worker: str, offset: int, fraction: float, note: str) -> None:
+        """A worker says how far it has come."""
+        if offset in self._table.of(worker) and (offset in self._progress or len(self._progress) < FILL_MAX):
+            self._progress[offset] = fraction, note
 
     def end_leases(self, worker: str, *, has_begun: bool) -> None:
         """A worker is gone. If it may have begun its tasks, that was an attempt."""
-        tasks, attempts_max = self.leases.pop(worker, None), self._attempts_max.pop(worker, 0)
-        if not tasks:
-            return
+        attempts_max = self._attempts_max.pop(worker, 0)
         self.flush()
-        if has_begun:
+        tasks = self._table.of(worker).copy()
+        if has_begun and tasks:
             self._count_attempts(worker, tasks, LOST_WORKER, attempts_max)
-        self._release(tasks)
+        self.take_back(worker, tasks)
 
     def _count_attempts(self, worker: str, tasks: Runs, reason: str, attempts_max: int) -> None:
         """Log that these tasks were not finished by whoever had them. Nobody waits for that."""
@@ -573,8 +589,8 @@ class Deliveries:
         failed = tasks.without(queue.done).without(queue.staged)
         failed = Runs(failed.within(queue.start, OFFSET_MAX))
         self._news.ended.failed[reason] += failed.size
-        if queue.run_count >= 2 * GAPS_MAX:
-            failed = Runs.of(_among(queue.returned, failed))
+        if len(queue.returned) >= 2 * FAILED_MAX:
+            failed = Runs.of(failed.among(queue.returned))
         failed = failed.first(self._news.count_of_lost(worker, failed.size))
         self._suspects.update(failed)
         spent = self._spent(failed, attempts_max)
@@ -626,8 +642,8 @@ class Deliveries:
     def check_held(self, worker: str, named: Runs) -> None:
         """Raise TaskLost unless the worker has all of these tasks that the queue's start has not passed."""
         queue = self._queue
-        own = self.leases.get(worker, Runs()).without(self._settling).without(queue.done)
-        lost = Runs(named.within(queue.start, OFFSET_MAX)).without(own.without(queue.staged))
+        own = self._table.of(worker).common(self._table[Place.HELD]).without(queue.done)
+        lost = Runs(named.within(queue.start, OFFSET_MAX)).without(own)
         if lost:
             raise TaskLost(
                 f"{self._replica.name}: {worker!r} does not have {lost.size} of these tasks, the first at "
@@ -644,10 +660,15 @@ class Deliveries:
     def given_end(self) -> int:
         """No task from this offset on was given to anybody yet, as far as this leader knows."""
         queue = self._queue
-        return max(queue.start, queue.done.end, self._leased.end, max(queue.returned, default=-1) + 1)
+        return max(queue.start, queue.done.end, self._table.leased.end, max(queue.returned, default=-1) + 1)
 
     def settle(
-        self, worker: str, done: Runs, returned: Iterable[tuple[int, int, int]], answered: Done
+        self,
+        worker: str,
+        done: Runs,
+        returned: Iterable[tuple[int, int, int]],
+        answered: Done,
+        results: Iterable[Result] = (),
     ) -> None:
         """Finish tasks, or take them back; ``answered`` gets the packed set of those that are refused,
         because they are not the worker's any more. What many workers say in one turn of the loop is one
@@ -657,127 +678,121 @@ class Deliveries:
             worker: who had them, or NO_WORKER.
             done: finished tasks.
             returned: (offset, how often it has failed, milliseconds until it may be given out).
+            results: of finished tasks. Only the first end of a task counts.
 
         Raises:
             NotLeader: another broker leads.
         """
-        queue = self._queue
-        own = self.leases.get(worker, Runs())
+        if self._next.result_bytes > _RESULT_BYTES_MAX:
+            self.flush()
+        queue, table, settlement = self._queue, self._table, self._next
+        own = table.of(worker)
         refused = done.common(queue.staged)
         if worker != NO_WORKER:
-            refused.update(done.without(own).common(self._leased))
-        accepted = Runs(done.without(refused).within(queue.start, OFFSET_MAX)).without(queue.done)
-        counted = self._take_returned(worker, own, returned, refused)
-        self._take_back(worker, refused.common(own))  # it drops them, and their transaction may abort
+            refused.update(done.without(own).common(table.leased))
+        end = self._replica.machine.next_offset
+        accepted = Runs(done.without(refused).within(queue.start, end)).without(queue.done)
+        counted = self._take_returned(worker, returned, accepted, refused)
+        self.take_back(worker, refused)  # it drops them, and their transaction may abort
         if not accepted and not counted:
             if done:  # what is finished already has to be committed
                 self._replica.reply_when_confirmed(refused.packed(), None, answered)
             else:
                 answered(refused.packed(), None)
             return
-        self._free.subtract(accepted)
-        self._settling.update(accepted)
-        self._returning.update(counted)
+        table.move(accepted, Place.ENDING)
         self._news.ended.failed[ERROR] += len(counted)
-        if not self._answers:
+        if not settlement.answers:
             asyncio.get_running_loop().call_soon(self.flush)
-        self._answers.append((worker, accepted, refused.packed(), answered))
+        settlement.add(accepted, counted, results)
+        settlement.answers.append((worker, accepted, refused.packed(), answered))
 
     def _take_returned(
-        self, worker: str, own: Runs, returned: Iterable[tuple[int, int, int]], refused: Runs
+        self, worker: str, returned: Iterable[tuple[int, int, int]], done: Runs, refused: Runs
     ) -> dict[int, tuple[int, int]]:
         """Take back tasks, and return those whose attempts have to be logged, with the pause."""
         queue, counted, back = self._queue, dict[int, tuple[int, int]](), Runs()
-        now_ms, end = self._replica.host.now_ms(), self._replica.machine.next_offset
+        own, end = self._table.of(worker), self._replica.machine.next_offset
         for offset, failed, delay_ms in returned:
-            if queue.is_done(offset) or offset in self._settling or not 0 <= offset < end:
+            if queue.is_done(offset) or offset in done or offset in self._next.done or not 0 <= offset < end:
                 continue
-            if offset not in own and (offset in queue.staged or offset in self._leased):
+            if offset not in own and (offset in queue.staged or offset in self._table.leased):
                 refused.add(offset, offset + 1)
                 continue
             known = queue.attempts(offset)
-            if failed > known and (known or queue.run_count < 2 * GAPS_MAX):
+            if failed > known and (known or len(queue.returned) < 2 * FAILED_MAX):
                 counted[offset] = known + 1, delay_ms
-            self._suspects.remove(offset, offset + 1)
-            self._free.remove(offset, offset + 1)
-            self._pause(offset, now_ms + delay_ms)
+            self._pause(offset, delay_ms)
             back.add(offset, offset + 1)
-        self._take_back(worker, back)
+        if back:
+            self._suspects.subtract(back)
+            self._forget_work(self._table.end_lease(worker, back))
+            self._place(back)
+            self._set_timer()
+            self._news.wake()
         return counted
-
-    def _take_back(self, worker: str, tasks: Runs) -> None:
-        """The worker does not have these tasks any more."""
-        if tasks:
-            own = self.leases.get(worker, Runs())
-            own.subtract(tasks)
-            if not own:
-                self.leases.pop(worker, None)
-            self._release(tasks)
 
     def flush(self) -> None:
         """Propose what was collected."""
-        if not self._answers or self._is_closed:
+        settlement = self._next
+        if not settlement.answers or self._is_closed:
             return
-        done, self._settling = self._settling, Runs()
-        returning, self._returning = self._returning, {}
-        answers, self._answers = self._answers, []
-        leader_ms = self._replica.leader_time_ms()
-        returned = tuple((offset, count, leader_ms + pause) for offset, (count, pause) in returning.items())
-        extended = self._with_gone(done)
+        self._next, leader_ms = _Settlement(), self._replica.leader_time_ms()
+        returned = tuple(
+            (offset, count, leader_ms + ms) for offset, (count, ms) in settlement.returned.items()
+        )
+        extended = self._with_others(settlement.done)
         command = SettleTasks(self.group, extended.packed(), returned)
+        if settlement.results:
+            command = SettleWithResults(self.group, command.done, returned, tuple(settlement.results.items()))
         try:
-            self._replica.queue_command(command, partial(self._settled, done, answers))
-            self._gone.subtract(extended)
+            self._replica.queue_command(command, partial(self._settled, settlement))
         except RaftlogError as error:
-            self._offer(done)
-            for *_, answered in answers:
-                answered(None, error)
+            self._resume(settlement.done)
+            settlement.answer(error)
+        else:
+            self._table.move(extended.without(settlement.done), Place.DONE)
 
-    def _with_gone(self, done: Runs) -> Runs:
+    def _with_others(self, done: Runs) -> Runs:
         """Add the offsets beside these tasks that are none."""
-        if not self._gone:
-            return done
-        return Runs((self._gone.start_of(start), self._gone.end_of(end)) for start, end in done)
+        others = self._table[Place.NO_TASK]
+        return Runs((others.start_of(start), others.end_of(end)) for start, end in done) if others else done
 
-    def _settled(
-        self,
-        done: Runs,
-        answers: list[tuple[str, Runs, PackedRuns, Done]],
-        _: Any,
-        error: RaftlogError | None,
-    ) -> None:
+    def _resume(self, tasks: Runs) -> None:
+        """These tasks were not finished after all."""
+        held = tasks.common(self._table.leased)
+        self._table.move(held, Place.HELD)
+        self._table.move(tasks.without(held), Place.UNSEEN)
+        if self._replica.staged is not None:
+            self._place(tasks)
+            self._news.wake()
+
+    def _settled(self, settlement: _Settlement, _: Any, error: RaftlogError | None) -> None:
         if error is None:
-            for worker, tasks, _refused, _answered in answers:
-                own = self.leases.get(worker)
-                if own is not None:
-                    own.subtract(tasks)
-                    self._leased.subtract(tasks)
-                    if not own:
-                        del self.leases[worker]
-            self._news.ended.finished += done.size
-            self._finished(done)
-        for _worker, _tasks, refused, answered in answers:
-            answered(None if error is not None else refused, error)
+            for worker, tasks, _refused, _answered in settlement.answers:
+                self._table.end_lease(worker, tasks)
+            self._news.ended.finished += settlement.done.size
+            self._finished(settlement.done)
+        settlement.answer(error)
 
     def _finished(self, done: Runs) -> None:
         """The end of these tasks is committed. Whoever still has one is told."""
-        for worker, tasks in list(self.leases.items()) if done.common(self._leased) else ():
-            lost = tasks.common(done)
-            if lost:
-                tasks.subtract(lost)
-                if not tasks:
-                    del self.leases[worker]
-                self._news.lost(worker, self.partition, lost)
-        self._leased.subtract(done)
-        self._free.subtract(done)
-        self._suspects.subtract(done)
-        self._limits.remove(done)
-        for offset in _among(self._paused, done):
-            del self._paused[offset]
+        for worker, lost in self._table.end_leases(done).items():
+            self._news.lost(worker, self.partition, lost)
+        self._table.move(done, Place.DONE)
+        self._finder.unread.subtract(done)
+        self._forget(done)
+
+    def _forget(self, tasks: Runs) -> None:
+        """Nobody will get these tasks any more."""
+        self._suspects.subtract(tasks)
+        self._forget_work(tasks)
+        self._due.remove(tasks)
+        self._pauses.remove(tasks)
+        if self.priorities is not None:
+            self.priorities.finish(tasks)
         if self.keys is not None:
-            first = self.keys.finish(done)
-            if first:
-                self._offer(first)
+            self._place(self.keys.finish(tasks))
             self._news.wake()
 
     def stage(
@@ -791,7 +806,7 @@ class Deliveries:
         """
         self.flush()
         if worker != NO_WORKER:
-            lost = tasks.without(self.leases.get(worker, Runs())).common(self._leased)
+            lost = tasks.without(self._table.of(worker)).common(self._table.leased)
             if lost:
                 raise TaskLost(
                     f"{self._replica.name}: another worker has {lost.size} of these tasks",
@@ -805,13 +820,13 @@ class Deliveries:
             self._replica.reply_when_confirmed(None, refusal, answered)
             return
         self._replica.queue_command(command, partial(self._staged, tasks, answered))
-        self._free.subtract(tasks)
+        self._table.move(tasks, Place.ENDING)
         if worker == NO_WORKER:
             self._cancelling.update(tasks)
 
     def _staged(self, tasks: Runs, answered: Done, _: Any, error: RaftlogError | None) -> None:
         if error is None:
-            self._in_transactions.update(tasks)
+            self._table.move(tasks.common(self._table[Place.ENDING]), Place.STAGED)
         answered((), error)
 
     def entries_applied(self) -> None:
@@ -819,50 +834,37 @@ class Deliveries:
         queue = self._replica.machine.queues.by_group.get(self.group)
         if queue is None:
             return
-        if self._in_transactions:
+        if self._table[Place.STAGED]:
             self._end_transactions(queue)
         if queue.start > self._start:
             passed, self._start = Runs([(self._start, queue.start)]), queue.start
             self._finished(passed)
 
     def _end_transactions(self, queue: QueueState) -> None:
-        ended = self._in_transactions.without(queue.staged)
+        ended = self._table[Place.STAGED].without(queue.staged)
         if not ended:
             return
-        self._in_transactions.subtract(ended)
         aborted = Runs(ended.within(queue.start, OFFSET_MAX)).without(queue.done)
         done = ended.without(aborted)
         if done:
-            own = done.without(self._cancelling)
-            for worker, tasks in list(self.leases.items()):
-                tasks.subtract(own)
-                if not tasks:
-                    del self.leases[worker]
-            self._leased.subtract(own)
+            self._table.end_leases(done.without(self._cancelling))
             self._news.ended.finished += done.size
             self._finished(done)
         self._cancelling.subtract(ended)
         if aborted:
-            self._offer(aborted)
-            self._news.wake()
+            self._resume(aborted)
 
     def finish_gone(self) -> None:
         """Finish the offsets beside finished tasks that are none, so that retention may follow."""
         queue = self._queue
         found = Runs(
             (start, end)
-            for start, end in self._gone
+            for start, end in self._table[Place.NO_TASK]
             if start <= queue.start or end in queue.done or queue.is_done(start - 1)
         )
         if found:
-            self._replica.queue_command(SettleTasks(self.group, found.packed()), _ignore)
-            self._gone.subtract(found)
-
-    def order_by_key(self) -> None:
-        """From now on give out one task of a key at a time."""
-        if self.keys is None:
-            self.keys, self._free = KeyOrder(), Runs()
-            self._unlooked = Runs([(self._queue.start, OFFSET_MAX)]).without(self._queue.done)
+            self._replica.queue_command(SettleTasks(self.group, found.packed()), ignore_result)
+            self._table.move(found, Place.DONE)
 
     # -- time ------------------------------------------------------------------------------------------------
 
@@ -873,40 +875,36 @@ class Deliveries:
         self._limits.set(tasks, self._replica.host.now_ms() + limit_ms)
         self._set_timer()
 
-    def _pause(self, offset: int, due_ms: int) -> None:
-        if due_ms > self._replica.host.now_ms():
-            self._paused[offset] = due_ms
-            heappush(self._due, (due_ms, offset))
-            self._set_timer()
+    def _pause(self, offset: int, pause_ms: int) -> None:
+        task = Runs([(offset, offset + 1)])
+        if pause_ms > 0:
+            self._pauses.set(task, self._replica.host.now_ms() + pause_ms)
         else:
-            self._paused.pop(offset, None)
+            self._pauses.remove(task)
 
     def _set_timer(self) -> None:
         """Look again when the next time comes."""
-        if len(self._due) > 2 * len(self._paused) + OUTDATED_MAX:
-            self._due = sorted((due_ms, offset) for offset, due_ms in self._paused.items())
-        next_ms = min(self._due[0][0] if self._due else OFFSET_MAX, self._limits.next_ms or OFFSET_MAX)
-        if self._claims_below:
-            next_ms = min(next_ms, self._claims_end)
+        host = self._replica.host
+        times = [self._pauses.next_ms, self._limits.next_ms, self._claims_end if self._claims_below else None]
+        if self._due.next_ms is not None:
+            times.append(self._due.next_ms - host.wall_ms() + host.now_ms())
+        next_ms = min((each for each in times if each is not None), default=None)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if next_ms < OFFSET_MAX and not self._is_closed:
-            delay_s = min(max(next_ms - self._replica.host.now_ms(), 1) / 1000, _TIMER_S_MAX)
+        if next_ms is not None and not self._is_closed:
+            delay_s = min(max(next_ms - host.now_ms(), 1) / 1000, _TIMER_S_MAX)
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._time_came)
 
     def _time_came(self) -> None:
-        now_ms = self._replica.host.now_ms()
+        host = self._replica.host
+        now_ms = host.now_ms()
         if self._claims_below and now_ms >= self._claims_end:
             self._claims_below = 0
-        free, overdue = Runs(), self._limits.take_overdue(now_ms)
-        while self._due and self._due[0][0] <= now_ms:
-            due_ms, offset = heappop(self._due)
-            if self._paused.get(offset) == due_ms:
-                del self._paused[offset]
-                free.add(offset, offset + 1)
+        overdue = self._limits.take_overdue(now_ms)
         try:
-            self._offer(free)
+            self._place(self._pauses.take_overdue(now_ms))
+            self._place(self._due.take_overdue(host.wall_ms()))
             for worker, tasks in list(self.leases.items()) if overdue else ():
                 late = tasks.common(overdue)
                 if late:
@@ -920,14 +918,11 @@ class Deliveries:
     def _take_away(self, worker: str, tasks: Runs) -> None:
         """A worker had these tasks for too long."""
         self.flush()
-        own, queue = self.leases[worker], self._queue
+        queue = self._queue
         tasks = tasks.without(queue.done).without(queue.staged)
-        own.subtract(tasks)
-        if not own:
-            del self.leases[worker]
         self._news.lost(worker, self.partition, tasks)
         self._count_attempts(worker, tasks, TIME_LIMIT, self._attempts_max.get(worker, 0))
-        self._release(tasks)
+        self.take_back(worker, tasks)
 
     # -- describe --------------------------------------------------------------------------------------------
 
@@ -935,60 +930,62 @@ class Deliveries:
         """If nobody has looked at the last offsets, find out whether they are tasks, so that these can be
         counted. A queue with many tasks need not be counted exactly."""
         if self.available - self._free.size <= _COUNTED_MAX:
-            await self._look(self._free.size + _COUNTED_MAX + 1)
+            await self.look(self._free.size + _COUNTED_MAX + 1)
 
     @property
     def counts(self) -> tuple[int, int, int]:
         """(waiting, running, delayed) tasks."""
-        queue, end = self._queue, self._replica.machine.last_stable_offset
-        unlooked = Runs(self._unlooked.within(queue.start, end)).without(self._leased).without(queue.done)
-        waiting = (
-            self._free.size
-            + offsets_between(0, unlooked.size)
-            + (0 if self.keys is None else self.keys.waiting)
-        )
-        return waiting, self._leased.size, len(self._paused)
+        table, end = self._table, self._replica.machine.last_stable_offset
+        unread = self._finder.count(0, end) - table.leased.common(self._finder.unread).size
+        waiting = self._free.size + table[Place.BEHIND].size + offsets_between(0, max(unread, 0))
+        return waiting, table.leased.size, table[Place.DELAYED].size
 
     @property
     def is_full(self) -> bool:
         """Whether only the oldest tasks are given out."""
-        return self._queue.run_count >= GAPS_MAX or len(self._paused) >= GAPS_MAX
+        return _is_full(self._queue) or self._has_too_many_times
 
-    def state_of(self, offset: int) -> str:
+    def describe(self, offset: int) -> TaskRow:
         """What is known of one task."""
-        if self._replica.machine.queues.queue(self.group).is_done(offset):
-            return FINISHED
-        if offset in self._leased:
-            return RUNNING
-        return DELAYED if offset in self._paused else WAITING
+        queue, host = self._replica.machine.queues.queue(self.group), self._replica.host
+        failed = queue.attempts(offset)
+        if queue.is_done(offset):
+            return TaskRow(self.partition, offset, FINISHED, failed)
+        if offset in self._table.leased:
+            return TaskRow(self.partition, offset, RUNNING, failed, progress=self._progress.get(offset))
+        if self._table.place_of(offset) is not Place.DELAYED:
+            return TaskRow(self.partition, offset, WAITING, failed)
+        due_ms, pause_ms = self._due.time_of(offset), self._pauses.time_of(offset)
+        left_ms = max((due_ms or 0) - host.wall_ms(), (pause_ms or 0) - host.now_ms(), 0)
+        return TaskRow(self.partition, offset, DELAYED, failed, left_ms)
 
 
-def _batches(buffers: list[Buffer]) -> Iterable[tuple[Buffer, int]]:
-    """Buffer and position of each frame that is a batch."""
-    for buffer in buffers:
-        at, size = 0, len(buffer)
-        while at < size:
-            if buffer[at + _KIND_AT] == BATCH:
-                yield buffer, at
-            at += frame_length(buffer, at)
+class _Settlement:
+    """What workers have said within one turn of the loop."""
+
+    __slots__ = ("answers", "done", "result_bytes", "results", "returned")
+
+    def __init__(self) -> None:
+        self.done = Runs()
+        self.returned: dict[int, tuple[int, int]] = {}
+        """Offset -> (attempts, pause)."""
+        self.results: dict[int, bytes] = {}
+        self.result_bytes = 0
+        self.answers: list[tuple[str, Runs, PackedRuns, Done]] = []
+        """(worker, what it has finished, what was refused, who waits)."""
+
+    def add(self, done: Runs, returned: dict[int, tuple[int, int]], results: Iterable[Result]) -> None:
+        for offset, value in results:
+            if offset in done and offset not in self.done:
+                self.results[offset] = value
+                self.result_bytes += len(value)
+        self.done.update(done)
+        self.returned.update(returned)
+
+    def answer(self, error: RaftlogError | None) -> None:
+        for _worker, _tasks, refused, answered in self.answers:
+            answered(None if error is not None else refused, error)
 
 
-def _is_aborted(buffer: Buffer, at: int, aborted: list[tuple[int, int, int]]) -> bool:
-    header = BatchHeader.parse(buffer, at + FRAME_HEADER_BYTES)
-    return any(
-        header.producer_id == producer_id and first <= header.base_offset < marker
-        for producer_id, first, marker in aborted
-    )
-
-
-def _among(known: dict[int, Any], tasks: Runs) -> list[int]:
-    """The keys of the dict that are among the tasks, in order."""
-    if not known or not tasks:
-        return []
-    if tasks.size <= len(known):
-        return [offset for offset in tasks.offsets() if offset in known]
-    return sorted(offset for offset in known if offset in tasks)
-
-
-def _ignore(_: Any, error: RaftlogError | None) -> None:
-    """Nobody waits for it."""
+def _is_full(queue: QueueState) -> bool:
+    return len(queue.done) >= GAPS_MAX or len(queue.returned) >= FAILED_MAX

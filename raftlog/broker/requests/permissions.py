@@ -554,6 +554,9 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
     # queues
     queues.TakeTasksRequest: Needs(group(READ), partition(READ)),
     queues.SettleTasksRequest: Needs(group(READ), partition(READ), claim=_producer_of_tasks),
+    queues.ReportTasksRequest: Needs(group(READ), partition(READ)),
+    queues.FindTaskRequest: Needs(partition(DESCRIBE)),
+    queues.TaskPermitsRequest: ForBrokers(),
     queues.DescribeQueuesRequest: Needs(named(DESCRIBE, Resource.GROUP, "groups"), show=_shown_queues),
     queues.AlterQueueRequest: Needs(
         only_if(lambda request: request.action == queues.DELETE, group(DELETE)),

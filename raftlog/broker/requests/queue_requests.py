@@ -11,6 +11,8 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftlog.broker.broker import Broker
+from raftlog.broker.partitions import own_ids
+from raftlog.broker.partitions.deliveries import Deliveries
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.replica import Done
 from raftlog.broker.replication.wire_error import wire_error
@@ -29,40 +31,50 @@ from raftlog.errors import (
     TaskLost,
     UnknownReplica,
 )
-from raftlog.names import ID_LENGTH_MAX
+from raftlog.names import ID_LENGTH_MAX, name_with_ending
 from raftlog.net.rpc import FetchPartition
 from raftlog.net.rpc_cluster import OFFSET_END
 from raftlog.net.rpc_queues import (
     DELETE,
-    FINISHED,
     MOVE,
     NO_WORKER,
+    NOTE_CHARS_MAX,
     OPEN,
-    WAITING,
+    RATE_MAX,
+    RATE_MIN,
+    RUNNING,
     AlterQueueRequest,
     AlterQueueResponse,
     DescribeQueuesRequest,
     DescribeQueuesResponse,
+    FindTaskRequest,
+    FindTaskResponse,
     HeldTasks,
     QueueRow,
+    ReportTasksRequest,
+    ReportTasksResponse,
     SettledPartition,
     SettledTasks,
     SettleTasksRequest,
     SettleTasksResponse,
     TakeTasksRequest,
+    TaskPermitsRequest,
     TaskRow,
 )
 from raftlog.net.server import Reply
 from raftlog.record.frame import FrameHeader
 from raftlog.record.runs import OFFSET_MAX, Runs
+from raftlog.record.task_records import RESULTS_ENDING
 from raftlog.security.reserve import is_reserved
 from raftlog.state.command import needs_upgrade
-from raftlog.state.queues import QUEUES_MAX, Command, DeleteQueue, OpenQueue, QueueState
+from raftlog.state.queues import QUEUES_MAX, Command, DeleteQueue, OpenQueue, QueueState, SettleWithResults
 from raftlog.state.transactions import Identity
 
 _WORKER_CHARS_MAX: Final = 100
 _DELAY_MS_MAX: Final = 10 * 365 * 86_400_000
 """Longer pauses and limits end here, after ten years."""
+_RESULTS_S: Final = 1.0
+"""So long a question about a finished task waits for its result to be written. Until then it is running."""
 
 
 class QueueRequests:
@@ -80,6 +92,9 @@ class QueueRequests:
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
             TakeTasksRequest: self._take,
             SettleTasksRequest: self._settle,
+            ReportTasksRequest: self._report,
+            TaskPermitsRequest: self._permit,
+            FindTaskRequest: self._find_task,
             DescribeQueuesRequest: self._describe,
             AlterQueueRequest: self._alter,
         }
@@ -110,6 +125,8 @@ class QueueRequests:
         if request.worker == NO_WORKER:
             raise ConfigError("a worker has an id")
         _check_once(request.held)
+        for rate in filter(None, (request.rate, request.key_rate)):
+            _check_rate(rate)
         held = [(row.partition, _named(row), row.newest_term) for row in request.held]
         doubtful = [each for each in held if self._may_be_truncated(request.topic_id, *each)]
         if doubtful:
@@ -147,10 +164,48 @@ class QueueRequests:
         wanted = FetchPartition(topic_id, partition, tasks.end, term)
         return truncation_check.may_be_truncated(replica, wanted)
 
+    def _report(self, request: ReportTasksRequest, payload: memoryview, reply: Reply) -> None:
+        self._check(request.topic_id, request.group_id, request.worker)
+        if any(not 0 <= part <= 1 or len(note) > NOTE_CHARS_MAX for _, part, note in request.progress):
+            raise ConfigError(f"progress is from 0 to 1, with a note of {NOTE_CHARS_MAX} characters at most")
+        if not 0 <= request.limit_ms <= _DELAY_MS_MAX:
+            request = replace(request, limit_ms=min(max(request.limit_ms, 0), _DELAY_MS_MAX))
+        replica = self._broker.replicas.partition(request.topic_id, request.partition)
+        begun = _named(HeldTasks(request.partition, request.begun))
+        deliveries = self._broker.queues.deliveries(replica, request.group_id)
+        if deliveries is None:
+            reply.ok(ReportTasksResponse(begun.packed()))
+            return
+        refused = self._broker.queues.queue(request.topic_id, request.group_id).report(
+            request, deliveries, begun
+        )
+        reply.ok(ReportTasksResponse(refused.packed()))
+
+    def _permit(self, request: TaskPermitsRequest, payload: memoryview, reply: Reply) -> None:
+        _check_rate(request.rate)
+        self._broker.replicas.partition(request.topic_id, 0).check_leading()
+        clock = self._broker.queues.queue(request.topic_id, request.group_id).clock
+        reply.ok(clock.grant(request.rate, request.wanted, self._broker.now_ms()))
+
+    def _find_task(self, request: FindTaskRequest, payload: memoryview, reply: Reply) -> None:
+        replica = self._broker.replicas.partition(request.topic_id, request.partition)
+        staged = replica.check_leading()
+        found = own_ids.find_task(replica.machine, request.digest)
+        if found is not None:
+            reply.ok(FindTaskResponse(found.base_offset, replica.wall_time_ms(found.timestamp_ms)))
+            return
+        response = FindTaskResponse(is_full=not own_ids.has_room(staged))
+        if request.confirms:
+            replica.reply_when_confirmed(None, None, lambda _, error: answer(reply, response, error))
+        else:
+            reply.ok(response)
+
     def _settle(self, request: SettleTasksRequest, payload: memoryview, reply: Reply) -> None:
         self._check(request.topic_id, request.group_id, request.worker)
         rows = request.partitions
         _check_once(rows)
+        if any(row.results for row in rows):
+            self._check_results(request, reply)
         answers = [SettledPartition()] * len(rows)
         left = len(rows)
 
@@ -170,6 +225,16 @@ class QueueRequests:
                 self._settle_partition(request, row, partial(answered, position))
             except RaftlogError as error:
                 answered(position, None, error)
+
+    def _check_results(self, request: SettleTasksRequest, reply: Reply) -> None:
+        upgrade = needs_upgrade(SettleWithResults(request.group_id, ()), self._broker.feature_level)
+        if upgrade is not None:
+            raise upgrade
+        if request.producer is not None:
+            raise ConfigError("a transaction writes the results of its tasks itself")
+        topic = self._broker.image.topic_by_id(request.topic_id)
+        assert topic is not None, "it was checked"
+        self._rights(reply).check_write(name_with_ending(topic.name, RESULTS_ENDING))
 
     def _settle_partition(self, request: SettleTasksRequest, row: SettledTasks, answered: Done) -> None:
         replica = self._broker.replicas.partition(request.topic_id, row.partition)
@@ -238,7 +303,13 @@ class QueueRequests:
             queue.stage(request.worker, Identity(*request.producer), request.before, done, answered)
             return
 
+        writer = self._broker.queues.result_writer(replica) if row.results else None
+        if writer is not None:
+            writer.check_room(max(len(value) for _, value in row.results))
+
         def settled(refused: Any, error: RaftlogError | None) -> None:
+            if writer is not None:
+                writer.wake()
             if error is None and lost:
                 refused = _joined(lost, refused)
             answered(refused, error)
@@ -248,7 +319,7 @@ class QueueRequests:
             for offset, failed, delay_ms in sorted(row.returned)
             if offset not in lost
         ]
-        queue.settle(request.worker, done, returned, settled)
+        queue.settle(request.worker, done, returned, settled, row.results)
 
     # -- operators -------------------------------------------------------------------------------------------
 
@@ -307,10 +378,7 @@ class QueueRequests:
                 await deliveries.look_at_end()
                 oldest_ms = -1 if request.tasks else await _age_of_oldest(replica, queue)
                 rows.append(self._row(replica, group, queue, oldest_ms))
-                tasks += [
-                    self._task_row(replica, group, queue, offset)
-                    for offset in asked.get(replica.log.spec.partition, ())
-                ]
+                tasks += await self._task_rows(replica, deliveries, asked.get(replica.log.spec.partition, ()))
         return DescribeQueuesResponse(rows, tasks)
 
     async def _catch_up(self, replica: PartitionReplica) -> None:
@@ -347,12 +415,25 @@ class QueueRequests:
             self._broker.queues.queue(spec.topic_id, group).idle_ms(replica.led_since[0]),
         )
 
-    def _task_row(self, replica: PartitionReplica, group: str, queue: QueueState, offset: int) -> TaskRow:
-        if not 0 <= offset < replica.machine.next_offset:
-            return TaskRow(replica.log.spec.partition, offset, "", 0)
-        known = replica.queues.get(group)
-        state = FINISHED if queue.is_done(offset) else WAITING if known is None else known.state_of(offset)
-        return TaskRow(replica.log.spec.partition, offset, state, queue.attempts(offset))
+    async def _task_rows(
+        self, replica: PartitionReplica, queue: Deliveries, offsets: Sequence[int]
+    ) -> list[TaskRow]:
+        """Whoever hears that a task is finished expects its result in the topic."""
+        unwritten: set[int] = set()
+        if offsets and replica.machine.queues.outbox.results:
+            replica.check_leading()
+            writer = self._broker.queues.result_writer(replica)
+            await writer.wait(offsets, _RESULTS_S)
+            unwritten = writer.unwritten
+        replica.check_leading()
+        rows = []
+        for offset in offsets:
+            if not 0 <= offset < replica.machine.next_offset:
+                rows.append(TaskRow(queue.partition, offset, "", 0))
+            else:
+                row = queue.describe(offset)
+                rows.append(replace(row, state=RUNNING) if offset in unwritten else row)
+        return rows
 
     def _alter(self, request: AlterQueueRequest, payload: memoryview, reply: Reply) -> None:
         self._check(request.topic_id, request.group_id)
@@ -409,6 +490,11 @@ def _check_once(rows: Sequence[HeldTasks | SettledTasks]) -> None:
     """Each row may cost as much as its queue has gaps."""
     if len(rows) > 1 and len({row.partition for row in rows}) < len(rows):
         raise ConfigError("a worker names a partition twice")
+
+
+def _check_rate(rate: float) -> None:
+    if not RATE_MIN <= rate <= RATE_MAX:
+        raise ConfigError(f"a rate is from {RATE_MIN:g} to {RATE_MAX:g} tasks a second, not {rate}")
 
 
 def _named(row: HeldTasks) -> Runs:

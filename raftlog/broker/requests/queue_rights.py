@@ -48,6 +48,11 @@ class QueueRights:
         """Whether the client may abort the transactions of this id."""
         return self._allows(Operation.WRITE, Resource.TRANSACTIONAL_ID, transactional_id)
 
+    def check_write(self, topic: str) -> None:
+        """Raise PermissionDenied unless the client may write to this topic."""
+        if self._client is not None:
+            self._access.check(self._client, Operation.WRITE, Resource.TOPIC, topic)
+
     def check_room(self, replica: PartitionReplica) -> None:
         """Raise ConfigError if the partition has no further queue for this client. Its own ones are those
         whose groups it may read."""

@@ -7,14 +7,14 @@ from typing import Any, Final
 
 from raftlog.errors import ConfigError
 from raftlog.net.rpc import ITEMS_MAX, Struct
-from raftlog.net.rpc_queues import HeldTasks, SettledTasks
+from raftlog.net.rpc_queues import HeldTasks, ReportTasksRequest, SettledTasks
 
 _COLLECTIONS: Final = list, tuple, dict
 
 
 def check_size(request: Struct) -> None:
     """Raise ConfigError if the request names more than ``ITEMS_MAX`` partitions, names, tasks and ranges."""
-    count = 0
+    count = sum(len(packed) // 2 for _, packed in request.begun) if type(request) is ReportTasksRequest else 0
     for name in request.__struct_fields__:
         value = getattr(request, name)
         if isinstance(value, _COLLECTIONS) and value:

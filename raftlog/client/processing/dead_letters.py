@@ -8,7 +8,6 @@ is.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 from collections.abc import Sequence
 from dataclasses import replace
@@ -21,6 +20,7 @@ from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.core import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.errors import InvalidRecord, RaftlogError, RecordTooLarge
+from raftlog.names import name_with_ending
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.types import Record
 
@@ -33,9 +33,7 @@ EXTRA_BYTES: Final = 16 << 10
 _HEADERS: Final = 6
 """How many headers a dead letter has besides those of its record."""
 _LEFT_OUT: Final = "dead.left_out"
-_NAME_CHARS_MAX: Final = 249
 _ENDING: Final = ".dead"
-_DIGEST_CHARS: Final = 12
 _AUTO_REPLICAS: Final = 3
 """How many replicas "auto" gives, if there are enough brokers."""
 
@@ -43,14 +41,6 @@ _AUTO_REPLICAS: Final = 3
 def topic_for(source: str) -> str:
     """The dead-letter topic of a source, unless ``dead_letters`` names one."""
     return name_with_ending(source, _ENDING)
-
-
-def name_with_ending(source: str, ending: str) -> str:
-    """The name of a topic that belongs to another one. A long name is cut, and stays unique."""
-    if len(source) + len(ending) <= _NAME_CHARS_MAX:
-        return source + ending
-    digest = hashlib.sha256(source.encode()).hexdigest()[:_DIGEST_CHARS]
-    return f"{source[: _NAME_CHARS_MAX - len(ending) - _DIGEST_CHARS - 1]}-{digest}{ending}"
 
 
 async def exists(cluster: ClusterClient, name: str) -> bool:

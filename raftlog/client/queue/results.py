@@ -19,11 +19,12 @@ from raftlog.client.aio.consumer import Consumer
 from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.consumer.offsets import OffsetFinder
-from raftlog.client.processing.dead_letters import exists, name_with_ending, replicas_as
+from raftlog.client.processing.dead_letters import exists, replicas_as
 from raftlog.client.processing.work import Output
 from raftlog.client.queue.task import TaskId
 from raftlog.config import DAY_MS, ConsumerConfig
 from raftlog.errors import RaftlogError, TaskCancelled, TaskFailed, UnknownTask
+from raftlog.names import name_with_ending
 from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.net.rpc_queues import FINISHED
 from raftlog.record.codec import decode_batch

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.broker.partitions import deliveries, time_limits
+from raftlog.broker.partitions import deliveries, task_finder, task_times
 from raftlog.broker.partitions.deliveries import CLAIM_MS
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.task_queues import BROKEN_SESSION_MS, SILENT_SESSION_MS, TaskQueue
@@ -84,10 +84,10 @@ def test_whoever_waits_gets_new_tasks_in_the_step_that_commits_them(
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob", limit_ms=500)
     assert ann.take().taken == [0]
 
-    async def fail(self: deliveries.Deliveries, offset: int) -> list[Any]:
+    async def fail(self: task_finder.TaskFinder, offset: int) -> list[Any]:
         raise AssertionError("nothing has to be read")
 
-    monkeypatch.setattr(deliveries.Deliveries, "_read", fail)
+    monkeypatch.setattr(task_finder.TaskFinder, "read", fail)
     for room, size, expected in ((1, 1, [1]), (5, 3, [2, 3, 4])):
         asked = bob.ask(room, wait_ms=5_000)
         world.loop.run_for(0.1)
@@ -436,10 +436,10 @@ def test_what_compaction_removes_at_the_last_moment_holds_up_nobody(
         world.written(connection, keyed(key))
     ann = Worker(world, leader, "ann", by_key=True)
     assert ann.take(9).taken == [0, 2], "the leader has looked at all of them"
-    batches = deliveries._batches
+    batches = task_finder.batches_of
     monkeypatch.setattr(
         deliveries,
-        "_batches",
+        "batches_of",
         lambda found: (each for each in batches(found) if batch_base_offset(*each) != 1),
     )
     assert ann.settle(0) == []
@@ -530,9 +530,9 @@ def test_a_closing_connection_gets_no_tasks(world: World, monkeypatch: pytest.Mo
     world.loop.run_for(0.5)
     give, given = deliveries.Deliveries.give, itertools.count(1)
 
-    async def counted(self: deliveries.Deliveries, *args: Any) -> deliveries.Given | None:
+    async def counted(self: deliveries.Deliveries, *args: Any, **options: Any) -> deliveries.Given | None:
         assert next(given) < 10, "it is given out and taken back for ever"
-        return await give(self, *args)
+        return await give(self, *args, **options)
 
     async def close() -> None:
         broker = world.broker(leader)
@@ -551,13 +551,13 @@ def test_a_goodbye_counts_while_tasks_are_read_for_the_worker(
     leader = world.leader()
     put(world, leader, 1)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
-    read = deliveries.Deliveries._read
+    read = task_finder.TaskFinder.read
 
-    async def slow(self: deliveries.Deliveries, offset: int) -> list[Any]:
+    async def slow(self: task_finder.TaskFinder, offset: int) -> list[Any]:
         await asyncio.sleep(0.1)
         return await read(self, offset)
 
-    monkeypatch.setattr(deliveries.Deliveries, "_read", slow)
+    monkeypatch.setattr(task_finder.TaskFinder, "read", slow)
     ann.ask(wait_ms=1_000)
     world.loop.run_for(0.05)
     assert ann.take(-1).taken == []
@@ -570,13 +570,13 @@ def test_whoever_is_gone_sets_no_limit_to_the_tasks_of_others(
     leader = world.leader()
     put(world, leader, 1)
     ann = Worker(world, leader, "ann", limit_ms=2_000)
-    read, pauses = deliveries.Deliveries._read, itertools.chain([0.0, 0.2], itertools.repeat(0.0))
+    read, pauses = task_finder.TaskFinder.read, itertools.chain([0.0, 0.2], itertools.repeat(0.0))
 
-    async def slow(self: deliveries.Deliveries, offset: int) -> list[Any]:
+    async def slow(self: task_finder.TaskFinder, offset: int) -> list[Any]:
         await asyncio.sleep(next(pauses))
         return await read(self, offset)
 
-    monkeypatch.setattr(deliveries.Deliveries, "_read", slow)
+    monkeypatch.setattr(task_finder.TaskFinder, "read", slow)
     ann.ask(wait_ms=1_000)
     world.loop.run_for(0.1)
     queue = world.replica(leader).queues[GROUP]
@@ -643,7 +643,7 @@ def test_a_time_limit_holds_under_the_next_leader(world: World) -> None:
 
 
 def test_finished_tasks_leave_no_time_limits(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(time_limits, "OUTDATED_MAX", 5)
+    monkeypatch.setattr(task_times, "OUTDATED_MAX", 5)
     leader = world.leader()
     put(world, leader, 60, size=60)
     ann = Worker(world, leader, "ann", limit_ms=3_600_000)

@@ -58,10 +58,13 @@ from raftlog.net.rpc_cluster import (
 from raftlog.net.rpc_queues import (
     AlterQueueRequest,
     DescribeQueuesRequest,
+    FindTaskRequest,
     HeldTasks,
+    ReportTasksRequest,
     SettledTasks,
     SettleTasksRequest,
     TakeTasksRequest,
+    TaskPermitsRequest,
 )
 from raftlog.net.rpc_repair import (
     LogFramesRequest,
@@ -289,6 +292,18 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
         st.none() | st.lists(names, max_size=2),
         st.lists(st.tuples(numbers, numbers), max_size=2),
     ),
+    ReportTasksRequest: st.builds(
+        ReportTasksRequest,
+        topic_ids,
+        names,
+        names,
+        numbers,
+        st.lists(st.tuples(numbers, st.lists(numbers, max_size=4).map(tuple)), max_size=2),
+        numbers,
+        st.lists(st.tuples(numbers, st.floats(), names), max_size=2),
+    ),
+    TaskPermitsRequest: st.builds(TaskPermitsRequest, topic_ids, names, st.floats(), numbers),
+    FindTaskRequest: st.builds(FindTaskRequest, topic_ids, numbers, numbers, st.booleans()),
     AlterQueueRequest: st.builds(
         AlterQueueRequest, topic_ids, numbers, names, st.sampled_from(["open", "move", "delete", ""]), numbers
     ),

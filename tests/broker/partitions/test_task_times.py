@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from random import Random
 
-from raftlog.broker.partitions import time_limits
-from raftlog.broker.partitions.time_limits import TimeLimits
+from raftlog.broker.partitions import task_times
+from raftlog.broker.partitions.task_times import TaskTimes
 from raftlog.record.runs import Runs
 
 
 def test_they_end_as_single_ones_would(monkeypatch):
-    monkeypatch.setattr(time_limits, "OUTDATED_MAX", 3)
-    random, limits, single, ended = Random(1), TimeLimits(), {}, 0
+    monkeypatch.setattr(task_times, "OUTDATED_MAX", 3)
+    random, limits, single, ended = Random(1), TaskTimes(), {}, 0
     for now_ms in range(3_000):
         starts = [random.randrange(60) for _ in range(2)]
         tasks = Runs((start, start + random.randint(1, 12)) for start in starts)

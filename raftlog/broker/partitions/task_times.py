@@ -1,5 +1,5 @@
-"""When workers lose their tasks. The times are kept by ranges of offsets, so a million tasks that a worker
-names with two numbers cost as little as one."""
+"""A time for each of some tasks: when their workers lose them, or when they may begin. The times are kept by
+ranges of offsets, so a million tasks that a worker names with two numbers cost as little as one."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ OUTDATED_MAX: Final = 1_000
 """So many times of tasks that have ended, and as many as are needed, may wait until they come."""
 
 
-class TimeLimits:
-    """The time limits of the tasks of one queue in one partition."""
+class TaskTimes:
+    """Such times, of one queue in one partition."""
 
     __slots__ = ("_due", "_ends", "_starts", "_times")
 
@@ -32,11 +32,11 @@ class TimeLimits:
 
     @property
     def next_ms(self) -> int | None:
-        """No limit ends before this time; None: there is none."""
+        """No time comes before this one; None: there is none."""
         return self._due[0][0] if self._due else None
 
     def set(self, tasks: Runs, due_ms: int) -> None:
-        """These tasks have this limit, in place of the one that they had."""
+        """These tasks have this time, in place of the one that they had."""
         for start, end in tasks:
             at = self._cut_out(start, end)
             self._insert(at, start, end, due_ms)
@@ -45,9 +45,23 @@ class TimeLimits:
             self._due = sorted(zip(self._times, self._starts, self._ends, strict=True))
 
     def remove(self, tasks: Runs) -> None:
-        """These tasks have no limit any more."""
+        """These tasks have no time any more."""
         for start, end in tasks if self._starts else ():
             self._cut_out(start, end)
+
+    def among(self, tasks: Runs) -> Runs:
+        """Those of the tasks that have a time."""
+        starts, ends = self._starts, self._ends
+        return Runs(
+            (max(start, starts[at]), min(end, ends[at]))
+            for start, end in (tasks if starts else ())
+            for at in range(bisect_right(ends, start), bisect_left(starts, end))
+        )
+
+    def time_of(self, offset: int) -> int | None:
+        """That of one task."""
+        at = bisect_right(self._ends, offset)
+        return self._times[at] if at < len(self._starts) and self._starts[at] <= offset else None
 
     def take_overdue(self, now_ms: int) -> Runs:
         """Remove the tasks whose time is up, and return them."""

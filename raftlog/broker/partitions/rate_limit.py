@@ -1,0 +1,92 @@
+"""How many tasks of a queue begin in a second, in all of its partitions together.
+
+The leader of partition 0 keeps the time: each leader that has tasks and workers for them asks it for
+*permits*, and is told when it may use them. They get their turns in the order in which they ask, and a
+partition that has all the tasks gets the whole rate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from raftlog.broker.partitions.host import PartitionHost
+from raftlog.errors import RaftlogError
+from raftlog.net.rpc_queues import TaskPermitsRequest, TaskPermitsResponse
+
+logger = logging.getLogger("raftlog.broker")
+
+_TURN_S: Final = 0.05
+"""A leader gets the permits of this time at once, and one at least."""
+_VALID_MS: Final = 100
+"""Permits that are not used by then are lost: saved up, they would begin many tasks at once."""
+_ASK_S: Final = 2.0
+_PAUSE_S: Final = 0.2
+
+
+class RateClock:
+    """When the next task of a queue may begin."""
+
+    __slots__ = ("_next_ms", "_rate")
+
+    def __init__(self) -> None:
+        self._next_ms = 0.0
+        self._rate = 0.0
+
+    def grant(self, rate: float, wanted: int, now_ms: int) -> TaskPermitsResponse:
+        """Reserve the next turn."""
+        if rate != self._rate:
+            self._rate, self._next_ms = rate, min(self._next_ms, now_ms + 1000 / rate)
+        count = max(1, min(wanted, int(rate * _TURN_S)))
+        begin_ms = max(self._next_ms, now_ms)
+        self._next_ms = begin_ms + count * 1000 / rate
+        return TaskPermitsResponse(count, round(begin_ms - now_ms))
+
+
+class Permits:
+    """Those that one broker has for a queue.
+
+    Args:
+        host: the broker.
+        topic_id, group: of the queue.
+        arrived: called when there are new ones.
+    """
+
+    def __init__(self, host: PartitionHost, topic_id: bytes, group: str, arrived: Callable[[], None]) -> None:
+        self._host = host
+        self._topic_id = topic_id
+        self._group = group
+        self._arrived = arrived
+        self._count = 0
+        self._until_ms = 0
+        self._rate = 0.0
+        self._asking: asyncio.Task[None] | None = None
+
+    def available(self, rate: float, wanted: int) -> int:
+        """How many there are. If there are none, so many are asked for."""
+        if self._count > 0 and self._host.now_ms() <= self._until_ms:
+            return self._count
+        if self._asking is not None and rate > self._rate:  # its turn may be an hour away
+            self._asking.cancel()
+            self._asking = None
+        if self._asking is None and wanted:
+            self._rate, self._asking = rate, self._host.spawn(self._ask(rate, wanted))
+        return 0
+
+    def use(self, count: int) -> None:
+        """So many tasks were given out."""
+        self._count -= count
+
+    async def _ask(self, rate: float, wanted: int) -> None:
+        request = TaskPermitsRequest(self._topic_id, self._group, rate, wanted)
+        try:
+            answer = await self._host.router.ask((self._topic_id, 0), request, within=_ASK_S)
+        except RaftlogError as error:
+            logger.debug("queue %s waits for permits: %s", self._group, error)
+            answer = TaskPermitsResponse(0, int(_PAUSE_S * 1000))
+        await asyncio.sleep(answer.wait_ms / 1000)
+        self._count, self._until_ms = answer.count, self._host.now_ms() + _VALID_MS
+        self._asking = None
+        self._arrived()
