@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -12,10 +12,12 @@ from typing import Any, Final, Self
 from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import Handle, leaving
-from raftlog.client.cluster.waiting import Deadline, wait_until
+from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.queue.core import OPEN_S, PUT_SETTINGS, QueueCore, id_of_put, ids_of_put
+from raftlog.client.queue.running import STOP_S, THREADS, check_work
 from raftlog.client.queue.task import Task, TaskDescription
+from raftlog.client.queue.work_aio import AioWork
 from raftlog.client.queue.worker import Taker
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, ConnectionLost, RequestTimeout
@@ -30,11 +32,13 @@ class Queue(Handle):
 
     def __init__(self, cluster: ClusterClient, topic: str, config: QueueConfig) -> None:
         super().__init__("queue")
-        loop = asyncio.get_running_loop()
+        loop = self._loop = asyncio.get_running_loop()
         self._core = QueueCore(cluster, topic, config, loop.call_soon_threadsafe)
         self._cluster = cluster
         cluster.dependents.add(self._core)
         self._producer: Producer | None = None
+        self._changed = Waiters()
+        """Those of :meth:`work`."""
 
     async def put(
         self,
@@ -96,9 +100,30 @@ class Queue(Handle):
         chunk.at = len(chunk.tasks)
         return tasks
 
+    async def work(
+        self, fn: Callable[[Task], Any], threads: int = THREADS, stop_timeout: float | None = STOP_S
+    ) -> int:
+        """As :meth:`raftlog.Queue.work`. An ``async`` function runs on this loop, ``threads`` calls at a
+        time; any other one on threads. If this is cancelled, the queue is stopped, and all tasks go back at
+        once."""
+        self._check_open()
+        check_work(fn, threads, stop_timeout)
+        return await AioWork(self, fn, threads).run(stop_timeout)
+
+    async def _iteration(self) -> tuple[AsyncIterator[Task], Taker] | None:
+        """An iterator, and its taker; None: the queue is stopped."""
+        self._check_open()
+        worker = await self._core.worker_within(None)
+        if worker is None:
+            return None
+        taker = Taker(worker)
+        return Tasks(self, taker), taker
+
     def stop(self) -> None:
         """As :meth:`raftlog.Queue.stop`. It is not awaited."""
         self._core.stop()
+        if self._changed and self._is_of_this_process():
+            self._loop.call_soon_threadsafe(self._changed.wake)
 
     @property
     def is_stopped(self) -> bool:
@@ -190,9 +215,9 @@ class Tasks(AsyncIterator[Task]):
 
     __slots__ = ("_queue", "_taker")
 
-    def __init__(self, queue: Queue) -> None:
+    def __init__(self, queue: Queue, taker: Taker | None = None) -> None:
         self._queue = queue
-        self._taker: Taker | None = None
+        self._taker = taker
 
     async def __anext__(self) -> Task:
         queue = self._queue

@@ -7,7 +7,7 @@ how tasks ended.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -15,11 +15,13 @@ from typing import Any
 
 from raftlog.client.cluster.io_handle import IoHandle
 from raftlog.client.cluster.process_client import Connects, ProcessClient
-from raftlog.client.cluster.waiting import Deadline, block_until
+from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
 from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.queue.aio_queue import ANSWER_S, flush_within, not_ended
 from raftlog.client.queue.core import PUT_SETTINGS, QueueCore, id_of_put, ids_of_put
+from raftlog.client.queue.running import STOP_S, THREADS, check_work
 from raftlog.client.queue.task import Task, TaskDescription
+from raftlog.client.queue.work_threads import WorkThreads
 from raftlog.client.queue.worker import Taker, Worker
 from raftlog.client.sync.producer import Producer
 from raftlog.config import QueueConfig
@@ -36,6 +38,8 @@ class Queue(IoHandle[QueueCore]):
         self._producer: Producer | None = None
         self._worker: Worker | None = None
         self._takers = threading.local()
+        self._changed = Waiters()
+        """Those of :meth:`work`."""
 
     def __reduce__(self) -> Any:
         return _queue_of, (self._owner, self._core.topic, self._core.config)
@@ -151,6 +155,47 @@ class Queue(IoHandle[QueueCore]):
         self._takers.own = None  # what it was about to begin goes back, too
         return []
 
+    def work(
+        self, fn: Callable[[Task], Any], threads: int = THREADS, stop_timeout: float | None = STOP_S
+    ) -> int:
+        """Call ``fn(task)`` for task after task, until the queue is stopped.
+
+        What it returns is the task's result. If it raises, ``sys.exit`` included, the task is tried again as
+        after ``with task``; it may also end the task itself. An ``async`` function runs on one event loop
+        beside the threads, and is cancelled when its task is. A task that has lost two workers runs alone.
+
+        In the main thread, SIGTERM and Ctrl-C call :meth:`stop` until this returns, and a further Ctrl-C
+        gives all tasks back and raises KeyboardInterrupt. In other threads signals are left alone. Stopping
+        costs no attempt, also not that of a task which raises meanwhile.
+
+        Args:
+            fn: takes a :class:`raftlog.Task`.
+            threads: how many tasks run at a time.
+            stop_timeout: seconds that running tasks have after :meth:`stop`; None: as long as they take. Then
+                others begin them anew. Here ``task.is_lost`` is set, and ``async`` functions are cancelled;
+                others go on until they return or the process ends.
+
+        Returns:
+            How many tasks were not done within ``stop_timeout``.
+
+        Raises:
+            ConfigError: an argument is wrong.
+            UnknownTopic, NeedsUpgrade, PermissionDenied: there is no such queue for you, or not any more.
+            RequestTimeout: 2 s after ``stop_timeout`` the brokers have not committed how all tasks ended.
+        """
+        self._check_open()
+        check_work(fn, threads, stop_timeout)
+        return WorkThreads(self, fn, threads).run(stop_timeout)
+
+    def _iteration(self) -> tuple[Iterator[Task], Taker] | None:
+        """An iterator, and its taker; None: the queue is stopped."""
+        self._check_open()
+        worker = self._begin()
+        if worker is None:
+            return None
+        tasks = Tasks(self, worker)
+        return tasks, tasks._taker
+
     def stop(self) -> None:
         """Begin no more tasks, for good: iterations and :meth:`take` end, and what this process has fetched
         ahead goes to others at once, with no attempt counted. Tasks that have begun are ended as usual, and
@@ -159,6 +204,7 @@ class Queue(IoHandle[QueueCore]):
         This does not wait. Any thread may call it, and a signal handler, also when the queue is closed.
         """
         self._core.stop()
+        self._changed.wake()
 
     @property
     def is_stopped(self) -> bool:

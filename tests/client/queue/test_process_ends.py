@@ -112,3 +112,24 @@ os._exit(0)
             (task,) = queue.take(timeout=PATIENCE_S)
             task.done()
             os.write(worker.stdin.fileno(), b"the child still reads this")
+
+
+def test_a_loop_of_ones_own_gives_its_task_back_after_sigterm(log: Log, pickled: str) -> None:
+    program = """
+import signal
+queue = connect().queue("own")
+signal.signal(signal.SIGTERM, lambda *_: (queue.stop(), signal.alarm(1)))
+signal.signal(signal.SIGALRM, lambda *_: sys.exit(0))
+for task in queue:
+    with task:
+        signal.raise_signal(signal.SIGTERM)
+        while True:
+            signal.pause()
+"""
+    log.create_topic("own")
+    with log.queue("own") as queue:
+        queue.put(b"cat.mp4")
+        assert run_python(BEGINNING + program, pickled).returncode == 0
+        (task,) = queue.take()
+        assert task.attempt == 1
+        task.done()

@@ -1,0 +1,143 @@
+"""``queue.work`` of ``raftlog.aio``: asyncio tasks that each do one task after another.
+
+A function that is not ``async`` is called on a thread, so that it cannot hold up the client's signs of life.
+That is a daemon: a task that does not end in time cannot keep the process alive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol
+
+from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
+from raftlog.client.queue.core import QueueCore
+from raftlog.client.queue.running import ALONE_S, HURRY_S, TELL_S, Function, Running, telling
+from raftlog.client.queue.stop_signals import Stops, stopped_by_signals
+from raftlog.client.queue.task import Task
+from raftlog.client.queue.worker import Taker
+from raftlog.errors import Closed, RaftlogError
+
+
+class Workable(Stops, Protocol):
+    """A :class:`raftlog.aio.Queue`."""
+
+    _core: QueueCore
+    _changed: Waiters
+
+    async def _iteration(self) -> tuple[AsyncIterator[Task], Taker] | None: ...
+
+    async def flush(self, timeout: float | None = None) -> None: ...
+
+
+class AioWork:
+    """As :class:`~raftlog.client.queue.work_threads.WorkThreads`, on the running loop."""
+
+    def __init__(self, queue: Workable, fn: Function, count: int) -> None:
+        self._queue = queue
+        self._fn = fn
+        self._is_async = inspect.iscoroutinefunction(fn)
+        self._count = count
+        self._loop = asyncio.get_running_loop()
+        self._running = Running(queue._core, self._loop.call_soon, queue._changed, None)
+        self._workers: list[asyncio.Task[None]] = []
+        self._error: Exception | None = None
+        """What has stopped the queue."""
+
+    async def run(self, stop_timeout: float | None) -> int:
+        """See :meth:`raftlog.aio.Queue.work`."""
+        with stopped_by_signals(self._queue):
+            self._workers = [self._loop.create_task(self._work(not each)) for each in range(self._count)]
+            try:
+                await self._wait(self._running.is_stopped, None)
+                cut_off = await self._stop(stop_timeout, TELL_S)
+            except (asyncio.CancelledError, KeyboardInterrupt):
+                with suppress(RaftlogError):
+                    await self._stop(0.0, HURRY_S)
+                raise
+        if self._error is not None:
+            raise self._error
+        return cut_off
+
+    async def _stop(self, timeout: float | None, tell_s: float) -> int:
+        self._queue.stop()
+        self._running.announce_stop(timeout)
+        told = Deadline(None if timeout is None else timeout + tell_s, self._loop.time)
+        await self._wait(self._running.is_empty, timeout)
+        left = self._running.cut_off(0.0)
+        for each in self._workers:
+            each.cancel()
+        with telling(left):
+            await self._queue.flush(told.left())
+        await asyncio.wait(self._workers, timeout=HURRY_S)
+        return len(left)
+
+    async def _wait(self, holds: Callable[[], bool], timeout: float | None) -> None:
+        deadline = Deadline(timeout, self._loop.time)
+        while not holds() and await wait_until(partial(self._running.when, holds), deadline.left()):
+            pass
+
+    async def _work(self, is_first: bool) -> None:
+        running = self._running
+        try:
+            while not running.is_stopped():
+                await self._wait(running.is_open, None)
+                await self._iterate(announces=is_first and not running.has_paused)
+        except Closed:
+            pass
+        except Exception as error:  # noqa: BLE001  the caller raises it
+            self._error = self._error or error
+        finally:
+            self._queue.stop()
+
+    async def _iterate(self, *, announces: bool) -> None:
+        """Do tasks, until the queue is stopped or closed, or one runs alone."""
+        running, iteration = self._running, await self._queue._iteration()
+        if iteration is None:
+            return
+        if announces:
+            running.announce(self._count)
+        tasks, taker = iteration
+        running.takers.add(taker)
+        try:
+            async for task in tasks:
+                if not running.admit(task):
+                    return
+                try:
+                    await self._do(task)
+                finally:
+                    running.leave(task)
+        finally:
+            running.takers.discard(taker)
+
+    async def _do(self, task: Task) -> None:
+        running = self._running
+        if running.has_to_be_alone(task):
+            await self._wait(running.is_alone, ALONE_S)
+            with suppress(RaftlogError):  # then some begin again
+                await self._queue.flush(ALONE_S)
+            if running.is_stopped():
+                return
+        work = running.call(self._fn, task) if self._is_async else await self._call_on_thread(task)
+        if work is not None:
+            await running.watch(task, work)
+
+    async def _call_on_thread(self, task: Task) -> Awaitable[Any] | None:
+        called: list[Awaitable[Any] | None] = []
+        ended = asyncio.Event()
+
+        def call() -> None:
+            try:
+                called.append(self._running.call(self._fn, task))
+            finally:
+                with suppress(RuntimeError):  # the loop has ended
+                    self._loop.call_soon_threadsafe(ended.set)
+
+        threading.Thread(None, contextvars.copy_context().run, "raftlog-task", (call,), daemon=True).start()
+        await ended.wait()
+        return called[0]

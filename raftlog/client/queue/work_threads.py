@@ -1,0 +1,214 @@
+"""``queue.work`` of the blocking queue: threads that each do one task after another.
+
+They are daemons, so a task that does not end in time cannot keep the process alive. Coroutines run on one
+event loop beside them, while their threads wait: they cannot hold up the client's signs of life.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import logging
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import Any, Final, Protocol
+
+from raftlog.client.cluster.io_thread import IoThread
+from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
+from raftlog.client.queue.core import QueueCore
+from raftlog.client.queue.running import ALONE_S, HURRY_S, TELL_S, Failed, Function, Running, telling
+from raftlog.client.queue.stop_signals import Stops, stopped_by_signals
+from raftlog.client.queue.task import Task
+from raftlog.client.queue.worker import Taker
+from raftlog.errors import Closed, RaftlogError
+
+log = logging.getLogger("raftlog.client")
+
+PAUSE_S_MAX: Final = 60.0
+"""The longest pause of threads that outlast errors."""
+
+
+class Workable(Stops, Protocol):
+    """A :class:`raftlog.Queue`."""
+
+    _core: QueueCore
+    _io: IoThread
+    _changed: Waiters
+
+    def _iteration(self) -> tuple[Iterator[Task], Taker] | None: ...
+
+    def flush(self, timeout: float | None = None) -> None: ...
+
+
+class WorkThreads:
+    """Calls a function for the tasks of a queue, until that is stopped or closed.
+
+    Args:
+        queue: of the tasks.
+        fn: see :meth:`raftlog.Queue.work`.
+        count: of the threads.
+        failed: see :class:`~raftlog.client.queue.running.Running`.
+        outlasts_errors: if the queue refuses, say so and ask again later. Otherwise that stops it.
+    """
+
+    def __init__(
+        self,
+        queue: Workable,
+        fn: Function,
+        count: int,
+        failed: Failed | None = None,
+        *,
+        outlasts_errors: bool = False,
+    ) -> None:
+        self._queue = queue
+        self._fn = fn
+        self._count = count
+        self._outlasts_errors = outlasts_errors
+        self._running = Running(queue._core, queue._io.call_soon, queue._changed, failed)
+        self._coroutines = _Coroutines()
+        self._error: Exception | None = None
+        """What has stopped the queue."""
+
+    def run(self, stop_timeout: float | None) -> int:
+        """See :meth:`raftlog.Queue.work`."""
+        with stopped_by_signals(self._queue):
+            try:
+                self.start()
+                self._wait(self._running.is_stopped, None)
+                cut_off = self.stop(stop_timeout)
+            except RaftlogError:  # it is stopped
+                raise
+            except BaseException:  # raised again
+                with suppress(RaftlogError):
+                    self.stop(0.0, tell_s=HURRY_S)
+                raise
+        if self._error is not None:
+            raise self._error
+        return cut_off
+
+    def start(self) -> None:
+        """Begin, in the background."""
+        for number in range(self._count):
+            name = f"raftlog-task-{number}"
+            threading.Thread(target=self._work, args=(not number,), name=name, daemon=True).start()
+
+    def stop(self, timeout: float | None, delay: float = 0.0, tell_s: float = TELL_S) -> int:
+        """Stop the queue, and give the running tasks ``timeout`` seconds. Returns how many are not done by
+        then: others begin them ``delay`` seconds later.
+
+        Raises:
+            As :meth:`raftlog.Queue.flush`, ``tell_s`` seconds after the timeout.
+        """
+        self._queue.stop()
+        self._running.announce_stop(timeout)
+        told = Deadline(None if timeout is None else timeout + tell_s)
+        self._wait(self._running.is_empty, timeout)
+        left = self._running.cut_off(delay)
+        self._coroutines.cancel()
+        with telling(left):
+            self._queue.flush(told.left())
+        self._coroutines.join(HURRY_S)
+        return len(left)
+
+    def _wait(self, holds: Callable[[], bool], timeout: float | None) -> None:
+        deadline = Deadline(timeout)
+        while not holds() and not deadline.over():
+            block_until(partial(self._running.when, holds), deadline.left())
+
+    def _work(self, is_first: bool) -> None:
+        running, pause = self._running, 1.0
+        try:
+            while not running.is_stopped():
+                self._wait(running.is_open, None)
+                began = monotonic()
+                try:
+                    self._iterate(announces=is_first and not running.has_paused)
+                except Closed:
+                    return
+                except RaftlogError as error:
+                    if not self._outlasts_errors:
+                        raise
+                    if monotonic() - began > PAUSE_S_MAX:
+                        pause = 1.0
+                    if is_first:
+                        log.warning("no tasks of %s, next try in %.0f s: %s", self._queue, pause, error)
+                    self._wait(running.is_stopped, pause)
+                    pause = min(2 * pause, PAUSE_S_MAX)
+        except Exception as error:  # noqa: BLE001  the caller raises it
+            self._error = self._error or error
+        finally:
+            self._queue.stop()
+
+    def _iterate(self, *, announces: bool) -> None:
+        """Do tasks, until the queue is stopped or closed, or one runs alone."""
+        running, iteration = self._running, self._queue._iteration()
+        if iteration is None:
+            return
+        if announces:
+            running.announce(self._count)
+        tasks, taker = iteration
+        running.takers.add(taker)
+        try:
+            for task in tasks:
+                if not running.admit(task):
+                    return
+                try:
+                    self._do(task)
+                finally:
+                    running.leave(task)
+        finally:
+            running.takers.discard(taker)
+
+    def _do(self, task: Task) -> None:
+        running = self._running
+        if running.has_to_be_alone(task):
+            self._wait(running.is_alone, ALONE_S)
+            with suppress(RaftlogError):  # then some begin again
+                self._queue.flush(ALONE_S)
+            if running.is_stopped():
+                return
+        work = running.call(self._fn, task)
+        if work is not None:
+            self._coroutines.run(partial(running.watch, task, work))
+
+
+class _Coroutines:
+    """An event loop on a thread of its own, from its first use on."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._started: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
+        self._is_cancelled = False
+
+    def run(self, make: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Wait until what ``make`` returns has ended, or is cancelled."""
+        with self._lock:
+            if self._is_cancelled:
+                return
+            if self._started is None:
+                loop = asyncio.new_event_loop()
+                self._started = loop, threading.Thread(None, _run, "raftlog-async", (loop,), daemon=True)
+                self._started[1].start()
+            running = asyncio.run_coroutine_threadsafe(make(), self._started[0])
+        with suppress(concurrent.futures.CancelledError):
+            running.result()
+
+    def cancel(self) -> None:
+        """Cancel what runs, and have the loop end after that."""
+        with self._lock:
+            if self._started is not None and not self._is_cancelled:
+                self._started[0].call_soon_threadsafe(self._started[0].stop)
+            self._is_cancelled = True
+
+    def join(self, timeout: float) -> None:
+        """Wait until it has ended."""
+        if self._started is not None:
+            self._started[1].join(timeout)
+
+
+def _run(loop: asyncio.AbstractEventLoop) -> None:
+    with asyncio.Runner(loop_factory=lambda: loop):  # its end cancels all tasks, and waits for them
+        loop.run_forever()
