@@ -37,6 +37,7 @@ from raftlog.cli import (
     transactions,
     users,
     verify,
+    work,
 )
 from raftlog.cli.arguments import check_less
 from raftlog.cli.session import abandon_stdout, log_in, print_error
@@ -94,6 +95,7 @@ app.command("security")(security.security)
 app.command("ca")(security.ca)
 app.command("produce")(produce.produce)
 app.command("consume")(consume.consume)
+app.command("work")(work.work)
 app.command("console")(console.console)
 app.command("verify")(verify.verify)
 app.command("recover")(recover.recover)

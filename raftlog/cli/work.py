@@ -1,0 +1,168 @@
+"""``raftlog work``: calls a function of the user's for the tasks of a queue, until it is stopped."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+import signal
+import sys
+import traceback
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
+
+import typer
+
+from raftlog.cli.completion import complete_topic
+from raftlog.cli.session import ClusterOption, connected, print_error, stdout
+from raftlog.errors import ConfigError, RequestTimeout
+
+if TYPE_CHECKING:
+    from raftlog.client.queue.blocking import Queue
+
+_SETTINGS: Final = "Settings of the queue"
+_INTERRUPTED: Final = 130
+_GOODBYE_S: Final = 1.0
+
+
+def _setting(metavar: str, text: str, *names: str) -> Any:
+    return typer.Option(*names, metavar=metavar, help=text, rich_help_panel=_SETTINGS, show_default=False)
+
+
+def work(
+    ctx: typer.Context,
+    function: Annotated[
+        str,
+        typer.Argument(
+            metavar="MODULE:FUNCTION",
+            help="Takes a task, and returns its result. The module may be in the current directory.",
+        ),
+    ],
+    queue: Annotated[
+        str, typer.Option("--queue", metavar="TOPIC", help="Of the tasks.", autocompletion=complete_topic)
+    ],
+    threads: Annotated[int, typer.Option(metavar="N", min=1, help="So many tasks run at a time.")] = 8,
+    stop_timeout: Annotated[
+        float, typer.Option(metavar="SECONDS", min=0, help="What running tasks have after a signal.")
+    ] = 25,
+    group: Annotated[
+        str | None, _setting("GROUP", "Each task goes to one worker of each group.", "--group", "-g")
+    ] = None,
+    serde: Annotated[
+        str | None, _setting("json|string|MODULE:NAME", "Of tasks and results. Default: they are bytes.")
+    ] = None,
+    retries: Annotated[int | None, _setting("N", "How often a task is tried again. Default: 3.")] = None,
+    retry_delay: Annotated[
+        float | None, _setting("SECONDS", "Until it is, twice as long each time. Default: 1.")
+    ] = None,
+    time_limit: Annotated[
+        float | None, _setting("SECONDS", "Then a task counts as failed, and others get it.")
+    ] = None,
+    dead_letters: Annotated[
+        str | None, _setting("TOPIC", "For tasks that fail for good. Default: the queue's name and .dead.")
+    ] = None,
+    order: Annotated[str | None, _setting("none|key", "key: one task of a key at a time.")] = None,
+    cluster: ClusterOption = "default",
+) -> None:
+    """Call a function for each task of a queue. If it raises, the task is tried again.
+
+    After SIGTERM or Ctrl-C no task begins, and those that run have --stop-timeout seconds; then the exit code
+    is 0. A second Ctrl-C ends at once, with 130. What is not done goes to other workers, and no attempt is
+    counted.
+    """
+    from raftlog.client.queue.running import check_work
+    from raftlog.config import QueueConfig
+
+    given = {name: ctx.params[name] for name in QueueConfig.model_fields}
+    settings = {name: value for name, value in given.items() if value is not None}
+    with contextlib.ExitStack() as stack:
+        with _ended_by_sigterm():
+            if serde is not None:
+                settings["serde"] = _load(f"raftlog.serde:{serde}" if serde in ("json", "string") else serde)
+            QueueConfig(**settings)  # before the user's module, which may take long to load
+            fn = _load(function)
+            check_work(fn, threads, stop_timeout)
+            _show_logs()
+            tasks = stack.enter_context(connected(ctx, cluster, explain=False)).queue(queue, **settings)
+        stack.enter_context(contextlib.redirect_stdout(stdout()))  # what the function prints
+        try:
+            if tasks.work(fn, threads, stop_timeout):
+                _end_now(tasks, 0)
+        except KeyboardInterrupt:
+            _end_now(tasks, _INTERRUPTED)
+        except RequestTimeout as error:
+            print_error(error)
+            _end_now(tasks, 1)
+
+
+@contextlib.contextmanager
+def _ended_by_sigterm() -> Iterator[None]:
+    """The first process of a container ignores SIGTERM unless it has a handler. It would begin tasks after
+    that, and be killed amid them."""
+    former = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, former or signal.SIG_DFL)
+
+
+def _load(path: str) -> Any:
+    """What ``module:name`` stands for.
+
+    Raises:
+        ConfigError: nothing. If the module has raised an exception, its traceback was printed.
+    """
+    module, _, name = path.partition(":")
+    if module.endswith(".py") or not all(map(str.isidentifier, [*module.split("."), *name.split(".")])):
+        raise ConfigError(f"{path!r} is not MODULE:NAME, such as jobs.videos:render for jobs/videos.py")
+    if os.getcwd() not in sys.path:
+        sys.path.insert(0, os.getcwd())
+    try:
+        found = importlib.import_module(module)
+    except Exception as error:  # noqa: BLE001  user code may raise anything
+        if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+            raise ConfigError(f"there is no module {module!r} in {os.getcwd()}, nor installed") from None
+        trace = error.__traceback__
+        while trace is not None and _is_ours(trace.tb_frame.f_globals.get("__name__", "")):
+            trace = trace.tb_next
+        traceback.print_exception(type(error), error, trace)
+        raise ConfigError(f"module {module!r} cannot be imported: {error!r}") from None
+    file = getattr(found, "__file__", None) or module
+    for part in name.split("."):
+        if not hasattr(found, part):
+            raise ConfigError(f"{file} has no {name!r}")
+        found = getattr(found, part)
+    return found
+
+
+def _is_ours(module: str) -> bool:
+    return module == __name__ or module.partition(".")[0] == "importlib"
+
+
+def _show_logs() -> None:
+    """Failures of tasks go to stderr, unless the user's module has said where logs go."""
+    import logging
+
+    from raftlog.environment import Environment
+    from raftlog.telemetry.logs import configure
+
+    if not logging.getLogger("raftlog").hasHandlers():
+        environment = Environment.read()
+        configure(environment.log_format, environment.log_level, None)
+
+
+def _end_now(queue: Queue, code: int) -> NoReturn:
+    """End the process without waiting for anything: tasks that others have by now still run here, perhaps on
+    threads of their own, or the brokers do not answer."""
+    import logging
+    import threading
+
+    try:
+        closing = threading.Thread(target=queue.close, daemon=True)
+        closing.start()
+        closing.join(_GOODBYE_S)
+        logging.shutdown()
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(code)

@@ -1,0 +1,158 @@
+"""``raftlog work`` in processes of its own, with real signals."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+from waiting import PATIENCE_S
+
+from raftlog import serde
+from raftlog.cli import work
+from raftlog.cli.main import app
+from raftlog.client.queue.blocking import Queue
+from raftlog.config import QueueConfig
+from raftlog.testing.local_cluster import LocalCluster
+
+ROOT = Path(__file__).parents[2]
+COMMAND = """
+import signal
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
+from raftlog.cli.main import main
+main()
+"""
+JOBS = """
+import concurrent.futures, multiprocessing, subprocess, threading
+
+def render(task):
+    print("begun", task.value, flush=True)
+    if task.value == "shaky" and task.attempt == 1:
+        raise ValueError("not yet")
+    if task.value == "pool":
+        with multiprocessing.get_context("fork").Pool(1) as pool:  # its end sends SIGTERM, and waits
+            pool.apply(abs, (1,))
+            pool.apply_async(exec, ("import threading; threading.Event().wait()",))
+    if task.value == "long":
+        with concurrent.futures.ThreadPoolExecutor() as pool:  # Python's exit would wait for it
+            pool.submit(threading.Event().wait)
+    while task.value == "short" and not task._owner.is_stopped:
+        threading.Event().wait(0.01)
+    return {"made": task.value}
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(users={"ann": "secret"}, super_users=["ann"]) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def start(cluster: LocalCluster, tmp_path: Path) -> Iterator:
+    """Starts workers in the test's directory, which is not on their path. Kills those that are left."""
+    started = []
+    login = {"RAFTLOG_SERVERS": cluster.servers, "RAFTLOG_USER": "ann", "RAFTLOG_PASSWORD": "secret"}
+    environment = {**os.environ, **login, "PYTHONPATH": str(ROOT)}
+
+    def start(arguments: str) -> subprocess.Popen[str]:
+        command = [sys.executable, "-P", "-c", COMMAND, "work", *arguments.split()]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        started.append(subprocess.Popen(command, cwd=tmp_path, env=environment, text=True, **pipes))
+        return started[-1]
+
+    (tmp_path / "jobs.py").write_text(JOBS)
+    yield start
+    for each in started:
+        with each:
+            each.kill()
+
+
+def read_until(stream, text: str) -> str:
+    read = ""
+    while text not in read:
+        line = stream.readline()
+        assert line, read
+        read += line
+    return read
+
+
+def test_each_setting_has_a_flag_and_the_defaults_are_those_of_the_method() -> None:
+    flags, arguments = inspect.signature(work.work).parameters, inspect.signature(Queue.work).parameters
+    assert {name: flags[name].default for name in QueueConfig.model_fields} == dict.fromkeys(
+        QueueConfig.model_fields
+    )
+    for name in ("threads", "stop_timeout"):
+        assert flags[name].default == arguments[name].default
+
+
+@pytest.mark.parametrize(
+    ("arguments", "why"),
+    [
+        ("jobs.py:render", "is not MODULE:NAME"),
+        ("jobs", "is not MODULE:NAME"),
+        ("no_jobs.videos:render", "there is no module 'no_jobs.videos' in"),
+        ("needy:render", "cannot be imported: ModuleNotFoundError(\"No module named 'not_installed'\")"),
+        ("os:rendr", "os.py has no 'rendr'"),
+        ("os:sep", "cannot be called"),
+        ("os:getpid", "has to take one argument"),
+        ("os:fspath --order random", "order"),
+        ("os:fspath --serde yaml", "'yaml' is not MODULE:NAME"),
+    ],
+)
+def test_what_is_typed_wrong(arguments: str, why: str, tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "needy.py").write_text("import not_installed")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    result = CliRunner().invoke(app, ["work", *arguments.split(), "--queue", "videos"])
+    assert result.exit_code == 1
+    assert why in result.stderr.splitlines()[-1]
+    assert ("Traceback" in result.stderr) == arguments.startswith("needy")
+    assert "importlib" not in result.stderr
+
+
+@pytest.mark.slow
+def test_a_queue_that_is_not_there(start) -> None:
+    worker = start("jobs:render --queue nowhere")
+    assert worker.wait(PATIENCE_S) == 1
+    assert worker.stderr.read().startswith("error: there is no topic 'nowhere'")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("signals", "timeout", "code"),
+    [(["SIGTERM", "SIGTERM"], 3, 0), (["SIGINT"], 3, 0), (["SIGINT", "SIGINT"], 3600, 130)],
+)
+def test_signals(cluster: LocalCluster, start, signals: list[str], timeout: int, code: int) -> None:
+    topic = "-".join(signals)
+    cluster.log.create_topic(topic)
+    with cluster.log.queue(topic, serde=serde.json) as queue:
+        worker = start(
+            f"jobs:render --queue {topic} --threads 2 --stop-timeout {timeout} --serde json --retry-delay 0"
+        )
+        for name in ("shaky", "pool"):
+            assert queue.result(queue.put(name), PATIENCE_S) == {"made": name}
+        assert "ValueError: not yet" in read_until(worker.stderr, "raise ValueError")
+        short = queue.put("short")
+        read_until(worker.stdout, "begun short")
+        queue.put("long")
+        read_until(worker.stdout, "begun long")
+        queue.put("waits")
+        worker.send_signal(getattr(signal, signals[0]))
+        assert queue.result(short, PATIENCE_S) == {"made": "short"}
+        for name in signals[1:]:
+            worker.send_signal(getattr(signal, name))
+        assert worker.wait(PATIENCE_S) == code
+        assert "1 tasks are not done" in worker.stderr.read()
+        assert worker.stdout.read() == ""
+        left = queue.take(2)
+        left += queue.take() if len(left) < 2 else []
+        assert {task.value: task.attempt for task in left} == {"long": 1, "waits": 1}
+        for task in left:
+            task.done()
