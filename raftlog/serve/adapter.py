@@ -7,6 +7,7 @@ Serve has two sides of it. Callers enqueue tasks, ask for their status and cance
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -16,10 +17,13 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from ray.serve import get_replica_context
+from ray.serve.exceptions import RayServeException
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 from raftlog.client.log import Log
 from raftlog.client.queue.blocking import Queue
+from raftlog.client.queue.running import TELL_S
 from raftlog.client.queue.task import TaskId
 from raftlog.config import DAY_MS
 from raftlog.errors import ConfigError, RequestTimeout, TaskCancelled, TaskFailed, UnknownTask
@@ -134,11 +138,11 @@ class TaskQueue(TaskProcessorAdapter):
 
     def stop_consumer(self, timeout: float | None = None) -> None:
         """Take no more tasks. Those that run have ``timeout`` seconds (default: the setting
-        ``stop_timeout``); then others begin them anew."""
+        ``stop_timeout``, unless Serve would kill the replica sooner); then others begin them anew."""
         with self._lock:
             consumer, self._consumer = self._consumer, None
         if consumer is not None:
-            consumer.stop(self._settings.stop_timeout if timeout is None else timeout)
+            consumer.stop(min(self._settings.stop_timeout, _grace_s()) if timeout is None else timeout)
 
     # -- for callers -----------------------------------------------------------------------------------------
 
@@ -250,6 +254,17 @@ def _connected(kind: type[TaskQueue], config: TaskProcessorConfig, concurrency: 
     made = kind(config)
     made.initialize(concurrency)
     return made
+
+
+def _grace_s() -> float:
+    """How long tasks may still run, so that they are given back before Serve kills this replica, which would
+    count as an attempt. Serve has waited for requests already, once at least."""
+    try:
+        config = get_replica_context()._deployment_config  # there is no public way to it
+    except (RayServeException, AttributeError):  # this is no replica, or Ray does not say
+        return math.inf
+    left_s: float = config.graceful_shutdown_timeout_s - config.graceful_shutdown_wait_loop_s - TELL_S
+    return max(left_s, 0.0)
 
 
 def _delay(countdown: float | None, eta: datetime | None) -> float:

@@ -32,7 +32,7 @@ class TaskQueueConfig(Settings):
     cancelled then. None: a replica has its tasks for as long as it lives."""
     stop_timeout: Annotated[float, Field(ge=0)] = 10.0
     """Seconds that a replica gives its running tasks when Serve stops it. After that others begin them anew.
-    The deployment's ``graceful_shutdown_timeout_s`` has to be longer."""
+    They have less, unless the deployment's ``graceful_shutdown_timeout_s`` is 4 s longer."""
     track_started: bool = False
     """Whether the status of a running task is STARTED. Otherwise it is PENDING, as by default in Celery."""
 

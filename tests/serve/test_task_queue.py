@@ -77,7 +77,7 @@ def ended(queue: TaskQueue, task_id: str) -> Any:
     return queue.get_task_status_sync(task_id)
 
 
-def test_an_application_for_celery(configure: Configures) -> None:
+def test_an_application_for_celery(configure: Configures, log: Log) -> None:
     class Videos:
         @task_handler(name="render")
         def render(self, name: str, width: int = 1) -> dict[str, Any]:
@@ -115,6 +115,8 @@ def test_an_application_for_celery(configure: Configures) -> None:
         asyncio.run(use())
         done = ended(queue, queue.enqueue_task_sync("nothing").id)
         assert (done.status, done.result) == ("SUCCESS", None)
+    with log.consumer(f"{config.queue_name}.results") as results:
+        assert b"null" not in [each.value for each in results.records(until="end")], "None is no result"
     other = pickle.loads(pickle.dumps(queue))
     assert other.get_task_status_sync(first.id).status == "SUCCESS"
 
