@@ -30,6 +30,7 @@ from typing import Any, Literal, Self, Unpack
 from raftlog.client import connect as clusters
 from raftlog.client.admin.groups import GroupMethods
 from raftlog.client.admin.queues import QueueMethods
+from raftlog.client.admin.schedules import ScheduleMethods
 from raftlog.client.admin.security import SecurityMethods
 from raftlog.client.admin.topics import TopicMethods
 from raftlog.client.admin.transactions import TransactionMethods
@@ -145,7 +146,7 @@ async def shutdown(name: str = "default", force: bool = False) -> None:
     await asyncio.to_thread(clusters.shutdown, name, force)
 
 
-class Log(TopicMethods, GroupMethods, QueueMethods, TransactionMethods, SecurityMethods):
+class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, TransactionMethods, SecurityMethods):
     """As :class:`raftlog.Log`, with ``await``.
 
     Args:

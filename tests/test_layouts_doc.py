@@ -58,7 +58,11 @@ MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
         metadata_commands.CODEC,
         ("_Snapshot", "_SecuredSnapshot", "_ArchivedSnapshot", "_GroupedSnapshot"),
     ),
-    "Partitions": (partition, partition._codec, ("_Snapshot", "_CompactedSnapshot", "_QueuesSnapshot")),
+    "Partitions": (
+        partition,
+        partition._codec,
+        ("_Snapshot", "_CompactedSnapshot", "_QueuesSnapshot", "_SchedulesSnapshot"),
+    ),
     "Consumer groups": (groups, groups.CODEC, ("_Snapshot", "_ClassicSnapshot", "_MixedSnapshot")),
     "Transactional ids": (transactions, transactions._codec, ("_Snapshot",)),
 }

@@ -15,6 +15,7 @@ SOURCES = {
     "topics": "TopicMethods",
     "groups": "GroupMethods",
     "queues": "QueueMethods",
+    "schedules": "ScheduleMethods",
     "transactions": "TransactionMethods",
     "security": "SecurityMethods",
 }

@@ -113,6 +113,15 @@ def as_json(record: Record) -> bytes:
     )
 
 
+def json_of(described: Any) -> Any:
+    """A description for ``--json``, with keys, values and headers as :func:`as_json` has them."""
+    if isinstance(described, msgspec.Struct):
+        return {name: json_of(each) for name, each in msgspec.structs.asdict(described).items()}
+    if isinstance(described, list | tuple):
+        return [json_of(each) for each in described]
+    return _text(described) if isinstance(described, bytes) else described
+
+
 def _text(data: bytes | None) -> str | dict[str, bytes] | None:
     if data is None:
         return None

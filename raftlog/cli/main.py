@@ -31,6 +31,7 @@ from raftlog.cli import (
     queues,
     quotas,
     recover,
+    schedules,
     security,
     status,
     topics,
@@ -86,6 +87,7 @@ app.command("health")(health.health)
 app.add_typer(topics.app, name="topics")
 app.add_typer(groups.app, name="groups")
 app.add_typer(queues.app, name="queues")
+app.add_typer(schedules.app, name="schedules")
 app.add_typer(transactions.app, name="transactions")
 app.add_typer(users.app, name="users")
 app.add_typer(acls.app, name="acls")

@@ -29,8 +29,8 @@ def parse_time(text: str, now_ms: int) -> int | None:
     """
     if re.fullmatch(r"@-?\d{1,18}", text):
         return int(text[1:])
-    if ago := re.fullmatch(r"(\d{1,18})([smhd])", text):
-        return max(now_ms - int(ago[1]) * _UNITS_MS[ago[2]], 0)
+    if (ago_ms := parse_span(text)) is not None:
+        return max(now_ms - ago_ms, 0)
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:
@@ -38,6 +38,20 @@ def parse_time(text: str, now_ms: int) -> int | None:
     if moment.tzinfo is None:
         moment = moment.replace(tzinfo=UTC)
     return -((_EPOCH - moment) // _MS)
+
+
+def parse_span(text: str) -> int | None:
+    """Return the milliseconds of "90s", "30m", "2h" or "1d", or None if this is no such text."""
+    found = re.fullmatch(r"(\d{1,18})([smhd])", text)
+    return None if found is None else int(found[1]) * _UNITS_MS[found[2]]
+
+
+def say_span(seconds: float) -> str:
+    """Return a span in the largest unit of which it is a multiple."""
+    for unit, size_ms in reversed(_UNITS_MS.items()):
+        if seconds * 1000 % size_ms == 0:
+            return f"{seconds * 1000 // size_ms:.0f}{unit}"
+    return f"{seconds}s"
 
 
 def say_time(ms: int) -> str:

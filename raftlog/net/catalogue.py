@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftlog.net import rpc, rpc_archive, rpc_cluster, rpc_queues, rpc_repair, rpc_security, rpc_transactions
+from raftlog.net import (
+    rpc,
+    rpc_archive,
+    rpc_cluster,
+    rpc_queues,
+    rpc_repair,
+    rpc_schedules,
+    rpc_security,
+    rpc_transactions,
+)
 
 REQUESTS: Final[dict[int, type[rpc.Request[Any]]]] = {
     cls.api: cls
@@ -48,6 +57,9 @@ REQUESTS: Final[dict[int, type[rpc.Request[Any]]]] = {
         rpc_security.AlterUserRequest,
         rpc_security.AlterAclsRequest,
         rpc_security.AlterQuotaRequest,
+        rpc_schedules.SetScheduleRequest,
+        rpc_schedules.DeleteScheduleRequest,
+        rpc_schedules.DescribeSchedulesRequest,
         rpc_transactions.InitTransactionsRequest,
         rpc_transactions.EnlistRequest,
         rpc_transactions.EndTransactionRequest,

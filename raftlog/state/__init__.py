@@ -7,5 +7,6 @@ that apply the same entries, with or without a snapshot in between, have equal s
 Begin with ``partition.py`` (a topic's partition: offsets, producers, open transactions) and ``producers.py``
 (the rules of idempotent producers). ``aborted.py`` has the aborted transactions that readers skip,
 ``transactions.py`` the transactional ids, ``groups.py`` consumer groups and their offsets, ``metadata.py``
-brokers, topics and the assignment of replicas, ``command.py`` the encoding of commands.
+brokers, topics and the assignment of replicas, ``schedules.py`` repeating tasks, ``command.py`` the encoding
+of commands.
 """

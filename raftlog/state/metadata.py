@@ -77,7 +77,7 @@ FIRST_REPLICA_ID: Final = 1000
 FEATURE_LEVEL_MAX: Final = 7
 """The highest feature level of this release. Level 2 has settings of topics that change, and classic groups.
 Level 3 has users, ACLs and quotas. With level 4 groups change their protocol while they have members.
-Level 5 has archives, level 6 queues of tasks, and with level 7 an archive can move."""
+Level 5 has archives, level 6 queues of tasks, and level 7 schedules, and an archive can move."""
 PRODUCER_ID_BLOCK_MAX: Final = 1_000_000
 GROUPS_WITH_SETTINGS_MAX: Final = 10_000
 DELETIONS_KEPT: Final = 1000

@@ -1,5 +1,6 @@
 """The state machine of a topic's partition: the start and end of its log, the last batches of its producers,
-its open transactions, its queues of tasks, and the volumes with its older records if the topic is compacted.
+its open transactions, its queues of tasks and schedules, and the volumes with its older records if the topic
+is compacted.
 
 A transaction is open here from its first batch to its marker. Readers of committed records read up to the
 *last stable offset*, where the first open transaction begins. Below it every transaction has ended, and
@@ -61,6 +62,13 @@ from raftlog.state.queues import (
     SettleWithResults,
     StageTasks,
 )
+from raftlog.state.schedules import (
+    AnnounceOccurrence,
+    DeleteSchedule,
+    PartitionSchedules,
+    ScheduleState,
+    SetSchedule,
+)
 
 _SNAPSHOT_VERSION: Final = 2
 _COMPACTED_SNAPSHOT_VERSION: Final = 3
@@ -69,6 +77,8 @@ _QUEUES_SNAPSHOT_VERSION: Final = 4
 """With queues, which need feature level 6."""
 _RESULTS_SNAPSHOT_VERSION: Final = 5
 """With an outbox of results, which needs feature level 7."""
+_SCHEDULES_SNAPSHOT_VERSION: Final = 6
+"""With schedules, which need feature level 7."""
 
 
 class SetLogStart(CommandStruct, frozen=True):
@@ -154,6 +164,9 @@ Command: TypeAlias = (
     | DeleteQueue
     | SettleWithResults
     | ResultsWritten
+    | SetSchedule
+    | DeleteSchedule
+    | AnnounceOccurrence
 )
 
 _codec: Final[CommandCodec[Command]] = CommandCodec(
@@ -171,6 +184,9 @@ _codec: Final[CommandCodec[Command]] = CommandCodec(
     DeleteQueue,
     SettleWithResults,
     ResultsWritten,
+    SetSchedule,
+    DeleteSchedule,
+    AnnounceOccurrence,
 )
 
 
@@ -221,6 +237,11 @@ class _ResultsSnapshot(_QueuesSnapshot, frozen=True):
     outbox: OutboxRow
 
 
+class _SchedulesSnapshot(_ResultsSnapshot, frozen=True):
+    schedules: tuple[ScheduleState, ...]
+    announced: AnnounceOccurrence | None
+
+
 class PartitionState:
     """A partition after the entry at ``applied_index``.
 
@@ -242,6 +263,7 @@ class PartitionState:
         "open",
         "producers",
         "queues",
+        "schedules",
         "volumes",
         "volumes_only",
     )
@@ -256,6 +278,7 @@ class PartitionState:
         self.open: dict[int, OpenTransaction] = {}
         self.aborted = AbortedRanges()
         self.queues = PartitionQueues()
+        self.schedules = PartitionSchedules()
         self.volumes: tuple[Volume, ...] = ()
         """The volumes above the log start, which replace the log up to their end."""
         self.volumes_only: tuple[tuple[int, int], ...] = ()
@@ -419,6 +442,8 @@ class PartitionState:
             return self.queues.check(command, self.next_offset)
         if isinstance(command, StageTasks):
             return self._check_epoch(command) or self.queues.check(command, self.next_offset)
+        if isinstance(command, SetSchedule | DeleteSchedule | AnnounceOccurrence):
+            return self.schedules.check(command)
         if isinstance(command, AdmitProducer) and self._is_open(command.producer_id):
             return InvalidTransaction(f"a transaction of producer {command.producer_id} is open here")
         if isinstance(command, SetLogStart) and not 0 <= command.offset <= self.next_offset:
@@ -545,6 +570,8 @@ class PartitionState:
                     f"batch at index {entry.index} duplicates the batch at offset {duplicate.base_offset}"
                 )
             self._remember(header, base_offset, entry.leader_time_ms)
+        if self.schedules.announced is not None:
+            self.schedules.batch_applied(header)
         self.next_offset = base_offset + header.last_offset_delta + 1
         return base_offset
 
@@ -622,6 +649,9 @@ class PartitionState:
                 command.epoch, self.next_offset, time_ms, command.number
             )
             return None
+        if isinstance(command, SetSchedule | DeleteSchedule | AnnounceOccurrence):
+            self.schedules.apply(command)
+            return None
         if isinstance(command, ExpireProducers):
             return self._expire(command.before_ms)
         if isinstance(command, ResultsWritten):
@@ -673,6 +703,7 @@ class PartitionState:
         copied.open = self.open.copy()
         copied.aborted = self.aborted.copy()
         copied.queues = self.queues.copy()
+        copied.schedules = PartitionSchedules(*self.schedules.rows())
         copied.volumes = self.volumes
         copied.volumes_only = self.volumes_only
         return copied
@@ -688,12 +719,14 @@ class PartitionState:
             self.aborted.packed(),
         )
         volumes = self.volumes, self.volumes_only
-        if self.queues.outbox:
-            rows, finishing = self.queues.rows()
-            outbox = self.queues.outbox.row()
-            return msgspec.msgpack.encode(
-                _ResultsSnapshot(_RESULTS_SNAPSHOT_VERSION, *state, *volumes, rows, finishing, outbox)
-            )
+        if self.schedules or self.queues.outbox:
+            rows = *state, *volumes, *self.queues.rows(), self.queues.outbox.row()
+            if self.schedules:
+                schedules, announced = self.schedules.rows()
+                return msgspec.msgpack.encode(
+                    _SchedulesSnapshot(_SCHEDULES_SNAPSHOT_VERSION, *rows, schedules, announced)
+                )
+            return msgspec.msgpack.encode(_ResultsSnapshot(_RESULTS_SNAPSHOT_VERSION, *rows))
         if self.queues:
             return msgspec.msgpack.encode(
                 _QueuesSnapshot(_QUEUES_SNAPSHOT_VERSION, *state, *volumes, *self.queues.rows())
@@ -715,6 +748,7 @@ class PartitionState:
             _COMPACTED_SNAPSHOT_VERSION: _CompactedSnapshot,
             _QUEUES_SNAPSHOT_VERSION: _QueuesSnapshot,
             _RESULTS_SNAPSHOT_VERSION: _ResultsSnapshot,
+            _SCHEDULES_SNAPSHOT_VERSION: _SchedulesSnapshot,
         }
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, newer)
         restored = cls()
@@ -730,6 +764,8 @@ class PartitionState:
         if isinstance(state, _QueuesSnapshot):
             outbox = state.outbox if isinstance(state, _ResultsSnapshot) else None
             restored.queues = PartitionQueues.restore(state.queues, state.finishing, outbox)
+        if isinstance(state, _SchedulesSnapshot):
+            restored.schedules = PartitionSchedules(state.schedules, state.announced)
         return restored
 
     def __eq__(self, other: object) -> bool:

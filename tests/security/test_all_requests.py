@@ -11,9 +11,10 @@ import pytest
 
 from raftlog.config import BrokerConfig
 from raftlog.errors import PermissionDenied
-from raftlog.net import rpc, rpc_archive, rpc_cluster, rpc_queues, rpc_repair, rpc_security
+from raftlog.net import rpc, rpc_archive, rpc_cluster, rpc_queues, rpc_repair, rpc_schedules, rpc_security
 from raftlog.net import rpc_transactions as txn
 from raftlog.net.catalogue import REQUESTS
+from raftlog.record.schedule import Schedule
 from raftlog.record.volume import Volume
 from raftlog.security.acls import CLUSTER_NAME, Operation, Permission, Resource
 from tests.broker.broker_kit import TOPIC, World, batch
@@ -301,6 +302,20 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
             lambda ids: rpc_queues.AlterQueueRequest(ids.topic, 0, "unknown", rpc_queues.DELETE),
             ((DELETE, Resource.GROUP, "unknown"), on_topic(READ)),
         ),
+    ],
+    rpc_schedules.SetScheduleRequest: [
+        Row(
+            lambda ids: rpc_schedules.SetScheduleRequest(
+                ids.topic, 0, Schedule("yearly", "0 0 1 6 *", "UTC", 0, 1, b"", ())
+            ),
+            (on_topic(WRITE),),
+        )
+    ],
+    rpc_schedules.DeleteScheduleRequest: [
+        Row(lambda ids: rpc_schedules.DeleteScheduleRequest(ids.topic, 0, "yearly"), (on_topic(WRITE),))
+    ],
+    rpc_schedules.DescribeSchedulesRequest: [
+        Row(lambda ids: rpc_schedules.DescribeSchedulesRequest(ids.topic, 0), (on_topic(DESCRIBE),))
     ],
     txn.InitTransactionsRequest: [
         Row(lambda ids: txn.InitTransactionsRequest(ids.transactions, 0, ID, 9_000), (on_id(WRITE),))

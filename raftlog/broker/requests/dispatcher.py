@@ -29,6 +29,7 @@ from raftlog.broker.requests.producer_claims import ProducerClaim, ProducerClaim
 from raftlog.broker.requests.queue_requests import QueueRequests
 from raftlog.broker.requests.replies import answer, answer_with, failing
 from raftlog.broker.requests.request_size import check_size
+from raftlog.broker.requests.schedule_requests import ScheduleRequests
 from raftlog.broker.requests.security_requests import SecurityRequests
 from raftlog.broker.requests.status import broker_row, broker_rows, out_of_service_rows, replica_row
 from raftlog.errors import Busy, ConfigError, ProtocolError, RaftlogError
@@ -112,6 +113,10 @@ class RequestDispatcher:
         self._handlers |= ControllerRequests(broker, partial(broker_row, broker)).handlers
         self._handlers |= SecurityRequests(broker).handlers
         self._handlers |= QueueRequests(broker).handlers
+        self._handlers |= ScheduleRequests(
+            lambda topic_id, partition: broker.replicas.partition(topic_id, partition),
+            lambda replica: broker.queues.schedulers.of(replica),
+        ).handlers
 
     @cached_property
     def _fetches(self) -> FetchSessions:

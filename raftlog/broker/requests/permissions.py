@@ -32,6 +32,7 @@ from raftlog.net import rpc_archive as archive
 from raftlog.net import rpc_cluster as admin
 from raftlog.net import rpc_queues as queues
 from raftlog.net import rpc_repair as repair
+from raftlog.net import rpc_schedules as schedules
 from raftlog.net import rpc_security as security
 from raftlog.net import rpc_transactions as txn
 from raftlog.net.frames import Buffer
@@ -430,6 +431,18 @@ def _shown_queues(
     return queues.DescribeQueuesResponse(rows, response.tasks if rows else [])
 
 
+def _shown_schedules(
+    user: UserAccess, request: schedules.DescribeSchedulesRequest, response: schedules.SchedulesResponse
+) -> schedules.SchedulesResponse:
+    """Values and headers are those of records."""
+    topic = user.image.topic_by_id(request.topic_id)
+    if topic is not None and user.allows(READ, Resource.TOPIC, topic.name):
+        return response
+    return schedules.SchedulesResponse(
+        [replace(row, schedule=replace(row.schedule, value=None, headers=())) for row in response.schedules]
+    )
+
+
 # -- the table -----------------------------------------------------------------------------------------------
 
 
@@ -563,6 +576,10 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
         only_if(lambda request: request.action != queues.DELETE, group(READ)),
         partition(READ),
     ),
+    # schedules
+    schedules.SetScheduleRequest: Needs(partition(WRITE)),
+    schedules.DeleteScheduleRequest: Needs(partition(WRITE)),
+    schedules.DescribeSchedulesRequest: Needs(partition(DESCRIBE), show=_shown_schedules),
     # transactions
     txn.InitTransactionsRequest: Needs(transaction(WRITE)),
     txn.EnlistRequest: Needs(

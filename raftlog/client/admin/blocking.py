@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from raftlog.client.admin.descriptions import ClusterDescription, GroupDescription, TopicDescription
 from raftlog.client.admin.groups import GroupMethods, ResetTo
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, OfCluster
 from raftlog.client.admin.queues import WORKERS, QueueDescription, QueueMethods
+from raftlog.client.admin.schedules import Missed, ScheduleDescription, ScheduleMethods
 from raftlog.client.admin.security import SecurityDescription, SecurityMethods
 from raftlog.client.admin.topics import Before, TopicMethods
 from raftlog.client.admin.transactions import OpenTransaction, TransactionDescription, TransactionMethods
@@ -27,7 +29,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class AllMethods(TopicMethods, GroupMethods, QueueMethods, TransactionMethods, SecurityMethods, OfCluster):
+class AllMethods(
+    TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, TransactionMethods, SecurityMethods, OfCluster
+):
     """The asynchronous methods, for one client."""
 
 
@@ -325,6 +329,80 @@ class BlockingMethods(ABC):
             UnknownQueue, UnknownTopic, ConnectionLost, RequestTimeout.
         """
         self._call(self._admin().delete_queue(topic, group))
+
+    def set_schedule(
+        self,
+        topic: str,
+        name: str,
+        value: bytes | None = b"",
+        *,
+        cron: str | None = None,
+        every: float | timedelta | None = None,
+        timezone: str = "UTC",
+        missed: Missed = "once",
+        missed_max: int | None = None,
+        headers: Iterable[tuple[str, bytes | None]] | Mapping[str, bytes | None] = (),
+    ) -> ScheduleDescription:
+        """Let the brokers put a task into a topic again and again, once for each time at which it is due::
+
+            log.set_schedule("reports", "daily", b"sales", cron="30 7 * * MON-FRI", timezone="Europe/Berlin")
+
+        It replaces the topic's schedule of this name. If that is the same, nothing changes, so each start of
+        a program may call this.
+
+        Args:
+            topic: must exist. Its schedules are deleted with it.
+            name: 1 to 200 characters. It is the key of the tasks.
+            value: of the tasks. With their headers up to 64 KiB.
+            cron: minute, hour, day of the month, month and day of the week, as in Debian's crontab.
+            every: instead, seconds from 1 on. It is due at their multiples since 1970: 3600 is on the hour.
+            timezone: of the cron line, such as "America/New_York".
+            missed: what becomes of tasks that could not be put within a minute, because the brokers were
+                away. "skip": none of them is put. "once": the newest is. "all": the newest ``missed_max``.
+            missed_max: with "all", up to 1,000. Default: 100.
+            headers: of the tasks. They also get ``task.schedule``, the name, and ``task.scheduled``, for
+                which time they are, in milliseconds since the epoch.
+
+        Raises:
+            ConfigError, InvalidRecord, RecordTooLarge: there can be no such schedule, or the topic has 1,000.
+            NeedsUpgrade: the cluster's feature level is below 7.
+            UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(
+            self._admin().set_schedule(
+                topic,
+                name,
+                value,
+                cron=cron,
+                every=every,
+                timezone=timezone,
+                missed=missed,
+                missed_max=missed_max,
+                headers=headers,
+            )
+        )
+
+    def describe_schedules(self, topic: str | None = None) -> list[ScheduleDescription]:
+        """Ask the brokers for all schedules, by topic and name.
+
+        Args:
+            topic: only those of this topic.
+
+        Raises:
+            UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._admin().describe_schedules(topic))
+
+    def delete_schedule(self, topic: str, name: str) -> bool:
+        """End a schedule. The tasks that it has put stay.
+
+        Returns:
+            Whether there was one of this name.
+
+        Raises:
+            UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._admin().delete_schedule(topic, name))
 
     def transactions(self) -> list[TransactionDescription]:
         """Ask for all transactional ids, in order, with their open transactions."""

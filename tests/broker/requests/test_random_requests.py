@@ -72,6 +72,7 @@ from raftlog.net.rpc_repair import (
     VolumeBytesRequest,
     VolumesRequest,
 )
+from raftlog.net.rpc_schedules import DeleteScheduleRequest, DescribeSchedulesRequest, SetScheduleRequest
 from raftlog.net.rpc_security import (
     AlterAclsRequest,
     AlterQuotaRequest,
@@ -92,6 +93,7 @@ from raftlog.net.rpc_transactions import (
     OutcomesRequest,
     WriteMarkersRequest,
 )
+from raftlog.record.schedule import Schedule
 from raftlog.record.volume import Volume
 from raftlog.security.acls import Acl, AclFilter, Operation, Pattern, Permission, Resource
 from raftlog.security.users import Verifier
@@ -307,6 +309,23 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
     AlterQueueRequest: st.builds(
         AlterQueueRequest, topic_ids, numbers, names, st.sampled_from(["open", "move", "delete", ""]), numbers
     ),
+    SetScheduleRequest: st.builds(
+        SetScheduleRequest,
+        topic_ids,
+        numbers,
+        st.builds(
+            Schedule,
+            names,
+            st.sampled_from(["", "0 0 1 6 *", "0 0 30 2 *", "* * * * * *", "x"]),
+            st.sampled_from(["UTC", "Europe/Berlin", "Europe", "../x", ""]),
+            numbers,
+            numbers,
+            st.none() | st.binary(max_size=3),
+            st.lists(st.tuples(names, st.none()), max_size=2).map(tuple),
+        ),
+    ),
+    DeleteScheduleRequest: st.builds(DeleteScheduleRequest, topic_ids, numbers, names),
+    DescribeSchedulesRequest: st.builds(DescribeSchedulesRequest, topic_ids, numbers),
     ArchivedVolumesRequest: st.builds(ArchivedVolumesRequest, topic_ids, numbers, numbers, numbers),
     HoldRequest: st.builds(HoldRequest, numbers, numbers, numbers),
     MarkRequest: st.builds(MarkRequest, numbers, numbers, numbers),

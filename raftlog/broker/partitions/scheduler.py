@@ -1,0 +1,211 @@
+"""As leader of a partition, puts the tasks of its schedules when they are due.
+
+The log says which occurrences are over (``raftlog/state/schedules.py``), so a leader hands nothing over to
+the next, and one that is deposed and does not know it commits nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from raftlog.broker.partitions import occurrences
+from raftlog.broker.partitions.record_replica import RecordReplica, ignore_result
+from raftlog.errors import Busy, ConfigError, RaftlogError, RecordTooLarge
+from raftlog.net.rpc_schedules import ScheduleRow
+from raftlog.record.batch import TIMESTAMP_TYPE, BatchHeader, stamped, with_max_timestamp
+from raftlog.record.codec import BatchBuilder
+from raftlog.record.frame import BATCH
+from raftlog.record.schedule import NAME_HEADER, SCHEDULE_BYTES_MAX, TIME_HEADER, Schedule
+from raftlog.state.schedules import AnnounceOccurrence, ScheduleState
+
+logger = logging.getLogger("raftlog.broker")
+
+NAME_CHARS_MAX: Final = 200
+CORRECTION_MS: Final = 3 * 3_600_000
+"""A clock that is set back by less waits until it has caught up, so that nothing is put twice. One that is
+set back by more is taken to have been wrong, as by Debian's cron: schedules go on from the new time."""
+_OWN_HEADERS: Final = frozenset({NAME_HEADER, TIME_HEADER, "task.due", "task.id"})
+"""What cannot be the same for all tasks of a schedule."""
+_LOOK_MS: Final = 5_000
+"""How often the wall clock is read at least, because it may be set."""
+_AGAIN_MS: Final = 1_000
+_UNCOMMITTED_MAX: Final = 32
+
+
+class _Plan(NamedTuple):
+    """A schedule needs no look while the wall clock is from ``looked_ms`` to before ``until_ms``."""
+
+    schedule: Schedule
+    looked_ms: int
+    until_ms: int
+    problem: str = ""
+
+
+class Scheduler:
+    """For one partition, while this broker leads it.
+
+    Args:
+        replica: its leader.
+    """
+
+    def __init__(self, replica: RecordReplica) -> None:
+        self._replica = replica
+        self._host = replica.host
+        self._plans: dict[str, _Plan] = {}
+        self._uncommitted = 0
+        self._woken = asyncio.Event()
+        self._running: asyncio.Task[None] | None = None
+
+    def wake(self) -> None:
+        """The staged state has other schedules."""
+        self._woken.set()
+        if self._running is None or self._running.done():
+            self._running = self._host.spawn(self._run())
+
+    def stop(self) -> None:
+        """The replica does not lead any more."""
+        if self._running is not None:
+            self._running.cancel()
+
+    def check(self, schedule: Schedule) -> None:
+        """Raise ConfigError or RecordTooLarge if no tasks of this schedule could be put."""
+        if not (0 < len(schedule.name) <= NAME_CHARS_MAX and schedule.name.isprintable()):
+            raise ConfigError(f"the name of a schedule has 1 to {NAME_CHARS_MAX} printable characters")
+        schedule.check_size()
+        for name, _ in schedule.headers:
+            if name in _OWN_HEADERS:
+                raise ConfigError(f"the tasks of a schedule cannot all have the same header {name!r}")
+        now_ms = self._host.wall_ms()
+        occurrences.check_timing(schedule, now_ms)
+        self._batch(schedule, now_ms)
+
+    def describe(self, state: ScheduleState) -> ScheduleRow:
+        """What clients are told of a schedule."""
+        schedule, now_ms = state.schedule, self._host.wall_ms()
+        plan = self._plans.get(schedule.name)
+        problem = plan.problem if plan is not None and plan.schedule == schedule else ""
+        try:
+            next_ms = occurrences.next_after(schedule, max(self._after_ms(state, now_ms), now_ms))
+        except ConfigError as error:
+            next_ms, problem = None, error.message
+        return ScheduleRow(schedule, next_ms, state.last, problem)
+
+    @property
+    def _states(self) -> dict[str, ScheduleState]:
+        staged = self._replica.staged
+        return {} if staged is None else staged.schedules.by_name
+
+    async def _run(self) -> None:
+        while self._states:
+            self._woken.clear()
+            self._plans = {name: plan for name, plan in self._plans.items() if name in self._states}
+            for name in list(self._states):
+                state, plan, now_ms = self._states.get(name), self._plans.get(name), self._host.wall_ms()
+                if state is not None and not (
+                    plan and plan.schedule is state.schedule and plan.looked_ms <= now_ms < plan.until_ms
+                ):
+                    self._plans[name] = await self._put_due(state, now_ms)
+                    await asyncio.sleep(0)  # a thousand may be due at midnight
+            now_ms = self._host.wall_ms()
+            wait_ms = min([_LOOK_MS, *(plan.until_ms - now_ms for plan in self._plans.values())])
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(wait_ms, 1) / 1000):
+                    await self._woken.wait()
+
+    def _after_ms(self, state: ScheduleState, now_ms: int) -> int:
+        """Up to when occurrences are over. That a clock was corrected is logged only with the next task: if
+        it is this clock that is wrong, and it is set right before, nothing is put twice."""
+        if state.after_ms <= now_ms + CORRECTION_MS:
+            return state.after_ms
+        plan = self._plans.get(state.schedule.name)
+        return now_ms if plan is None else min(plan.looked_ms, now_ms)
+
+    async def _put_due(self, state: ScheduleState, now_ms: int) -> _Plan:
+        """Put what is due of a schedule, and say when to look again."""
+        schedule, after_ms = state.schedule, self._after_ms(state, now_ms)
+        try:
+            for due_ms in occurrences.due(schedule, after_ms, now_ms):
+                while self._uncommitted >= _UNCOMMITTED_MAX:
+                    self._woken.clear()
+                    await self._woken.wait()
+                    self._woken.set()  # schedules may have changed, too
+                current = self._states.get(schedule.name)
+                if current is None or current.schedule is not schedule:
+                    break
+                self._put(schedule, due_ms)
+            next_ms = occurrences.next_after(schedule, max(after_ms, now_ms))
+        except RaftlogError as error:
+            known = self._plans.get(schedule.name)
+            if not isinstance(error, Busy) and (known is None or not known.problem):
+                logger.warning("%s: schedule %r waits: %s", self._replica.name, schedule.name, error)
+            again_ms = _AGAIN_MS if error.retriable else _LOOK_MS
+            return _Plan(schedule, now_ms, now_ms + again_ms, error.message)
+        return _Plan(schedule, now_ms, now_ms + CORRECTION_MS if next_ms is None else next_ms)
+
+    def _put(self, schedule: Schedule, due_ms: int) -> None:
+        """Append the task of an occurrence, if a producer could do so now."""
+        replica, host = self._replica, self._host
+        staged = replica.check_serving()
+        if host.store.is_behind:
+            raise Busy(f"the disk of broker {host.broker_id} cannot keep up")
+        host.deleted_topics.check_current()
+        host.check_archive_is_mine()
+        batch = self._batch(schedule, due_ms)
+        announcement = AnnounceOccurrence(schedule.name, due_ms, BatchHeader.parse(batch).crc)
+        replica.queue_command(announcement, ignore_result)
+        replica.propose(staged, BATCH, stamped(batch, staged.next_offset, replica.node.term), self._answered)
+        self._uncommitted += 1
+        traffic = host.counters.traffic(replica.log.spec.topic)
+        traffic.records_in += 1
+        traffic.bytes_in += len(batch)
+
+    def _answered(self, _result: Any, _error: RaftlogError | None) -> None:
+        """After an error there is another leader, which sees in its log whether the task is there."""
+        if self._uncommitted >= _UNCOMMITTED_MAX:
+            self._woken.set()
+        self._uncommitted -= 1
+
+    def _batch(self, schedule: Schedule, due_ms: int) -> bytes:
+        """The task of an occurrence. Its key is the schedule's name: compacted topics need one, and with
+        ``order="key"`` a task waits for the one before."""
+        settings, now_ms, name = self._replica.settings, self._host.wall_ms(), schedule.name.encode()
+        builder = BatchBuilder(SCHEDULE_BYTES_MAX)
+        headers = [*schedule.headers, (NAME_HEADER, name), (TIME_HEADER, b"%d" % due_ms)]
+        builder.append(now_ms, name, schedule.value, headers)
+        batch = b"".join(builder.finish().seal())
+        if len(batch) > settings.max_message_bytes:
+            raise RecordTooLarge(
+                f"a task of schedule {schedule.name!r} has {len(batch)} bytes, and the topic's "
+                f"max_message_bytes is {settings.max_message_bytes}",
+                limit=settings.max_message_bytes,
+            )
+        if settings.message_timestamp_type == "LogAppendTime":
+            return with_max_timestamp(batch, now_ms, TIMESTAMP_TYPE)
+        return batch
+
+
+class Schedulers:
+    """Those of the partitions that a broker leads."""
+
+    def __init__(self) -> None:
+        self._by_replica: dict[RecordReplica, Scheduler] = {}
+
+    def of(self, replica: RecordReplica) -> Scheduler:
+        """That of a partition; raises NotLeader if another broker leads it."""
+        replica.check_leading()
+        if replica not in self._by_replica:
+            self._by_replica[replica] = Scheduler(replica)
+        return self._by_replica[replica]
+
+    def began_serving(self, replica: RecordReplica) -> None:
+        """This broker leads a partition."""
+        if replica.staged is not None and replica.staged.schedules:
+            self.of(replica).wake()
+
+    def stopped_serving(self, replica: RecordReplica) -> None:
+        """This broker does not lead it any more."""
+        if replica in self._by_replica:
+            self._by_replica.pop(replica).stop()

@@ -1,0 +1,99 @@
+"""Handles the requests that set, describe and delete schedules."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.partitions.scheduler import Scheduler
+from raftlog.broker.requests.replies import answer, answer_with
+from raftlog.errors import ConfigError, RaftlogError
+from raftlog.net.rpc import Empty, Struct
+from raftlog.net.rpc_schedules import (
+    DeleteScheduleRequest,
+    DescribeSchedulesRequest,
+    SchedulesResponse,
+    SetScheduleRequest,
+)
+from raftlog.net.server import Reply
+from raftlog.record.schedule import PARTITION
+from raftlog.state.schedules import DeleteSchedule, SetSchedule
+
+
+class ScheduleRequests:
+    """The handlers of these requests.
+
+    Args:
+        find: returns this broker's replica of a partition.
+        scheduler_of: returns the scheduler of a replica that leads.
+
+    Attributes:
+        handlers: type of the request -> its handler.
+    """
+
+    def __init__(
+        self,
+        find: Callable[[bytes, int], PartitionReplica],
+        scheduler_of: Callable[[PartitionReplica], Scheduler],
+    ) -> None:
+        self._find = find
+        self._scheduler_of = scheduler_of
+        self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
+            SetScheduleRequest: self._set,
+            DeleteScheduleRequest: self._delete,
+            DescribeSchedulesRequest: self._describe,
+        }
+
+    def _set(self, request: SetScheduleRequest, payload: memoryview, reply: Reply) -> None:
+        if request.partition != PARTITION:
+            raise ConfigError(f"the schedules of a topic are in its partition {PARTITION}")
+        replica, schedule = self._find(request.topic_id, request.partition), request.schedule
+        staged, scheduler = replica.check_serving(), self._scheduler_of(replica)
+        command = SetSchedule(schedule, replica.host.wall_ms())
+        replica.check_level(command)
+        replica.host.deleted_topics.check_current()
+        scheduler.check(schedule)
+        known = staged.schedules.by_name.get(schedule.name)
+        if known is not None and known.schedule == schedule:
+            response = SchedulesResponse([scheduler.describe(known)])
+            replica.reply_when_confirmed(None, None, _answering(replica, reply, lambda: response))
+        elif (refusal := staged.check_command(command)) is not None:
+            replica.reply_when_confirmed(None, refusal, partial(answer, reply))
+        else:
+            replica.queue_command(command, _answering(replica, reply, lambda: response))
+            response = SchedulesResponse([scheduler.describe(staged.schedules.by_name[schedule.name])])
+            scheduler.wake()
+
+    def _delete(self, request: DeleteScheduleRequest, payload: memoryview, reply: Reply) -> None:
+        replica = self._find(request.topic_id, request.partition)
+        done = _answering(replica, reply, Empty)
+        if request.name in replica.check_leading().schedules.by_name:
+            replica.queue_command(DeleteSchedule(request.name), done)
+        else:
+            replica.reply_when_confirmed(None, None, done)
+
+    def _describe(self, request: DescribeSchedulesRequest, payload: memoryview, reply: Reply) -> None:
+        replica = self._find(request.topic_id, request.partition)
+        replica.host.spawn(answer_with(reply, partial(self._rows, replica)))
+
+    async def _rows(self, replica: PartitionReplica) -> SchedulesResponse:
+        await replica.confirm_leadership()
+        scheduler, rows = self._scheduler_of(replica), []
+        for _, state in sorted(replica.machine.schedules.by_name.items()):
+            rows.append(scheduler.describe(state))
+            await asyncio.sleep(0)  # a cron line that is rarely due takes milliseconds
+        return SchedulesResponse(rows)
+
+
+def _answering(
+    replica: PartitionReplica, reply: Reply, response: Callable[[], Struct]
+) -> Callable[[Any, RaftlogError | None], None]:
+    """Answers when a change is as safe as the topic's records are."""
+
+    def done(_: Any, error: RaftlogError | None) -> None:
+        answer(reply, response(), error)
+
+    return replica.saved_answers.after_cut(done) if replica.settings.flush == "archive" else done

@@ -1,0 +1,138 @@
+"""``raftlog schedules``: sets, lists and deletes repeating tasks."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Annotated, cast
+
+import typer
+
+from raftlog.cli.completion import complete_topic
+from raftlog.cli.format import json_of
+from raftlog.cli.produce import parse_header
+from raftlog.cli.queues import TopicArgument
+from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
+from raftlog.cli.tables import Table
+from raftlog.cli.times import parse_span, say_span, say_time
+from raftlog.errors import ConfigError
+from raftlog.telemetry.visible import visible
+
+if TYPE_CHECKING:
+    from raftlog.client.admin.schedules import Missed
+
+app = typer.Typer(help="Set, list and delete repeating tasks.", no_args_is_help=True)
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the schedule.")]
+
+
+@app.command("set")
+def set_schedule(
+    ctx: typer.Context,
+    topic: TopicArgument,
+    name: NameArgument,
+    value: Annotated[str, typer.Argument(metavar="VALUE", help="Value of each task.")] = "",
+    cron: Annotated[
+        str | None,
+        typer.Option("--cron", metavar="LINE", help="When, as in a crontab: '30 7 * * MON-FRI'."),
+    ] = None,
+    every: Annotated[
+        str | None, typer.Option("--every", metavar="SPAN", help="Instead, an interval: 90s, 30m, 2h, 1d.")
+    ] = None,
+    timezone: Annotated[
+        str, typer.Option("--timezone", metavar="ZONE", help="Of the cron line, such as Europe/Berlin.")
+    ] = "UTC",
+    missed: Annotated[
+        str,
+        typer.Option(
+            "--missed", metavar="skip|once|all", help="What is made up for after the brokers were away."
+        ),
+    ] = "once",
+    missed_max: Annotated[
+        int | None,
+        typer.Option("--missed-max", metavar="N", help="With --missed all: the newest so many, or 100."),
+    ] = None,
+    header: Annotated[
+        list[str] | None, typer.Option("--header", "-H", metavar="NAME=VALUE", help="A header. Repeatable.")
+    ] = None,
+    cluster: ClusterOption = "default",
+    as_json: JsonOption = False,
+) -> None:
+    """Let the brokers put a task again and again. It replaces the schedule of this name; if that is the same,
+    nothing changes."""
+    if (cron is None) == (every is None):
+        raise typer.BadParameter("give either --cron or --every")
+    every_ms = None if every is None else parse_span(every)
+    if every is not None and every_ms is None:
+        raise ConfigError(f"--every {every!r} is no interval, such as 90s, 30m, 2h or 1d")
+    if missed not in ("skip", "once", "all"):
+        raise ConfigError(f"--missed {missed!r} is none of skip, once and all")
+    with connected(ctx, cluster) as log:
+        described = log.set_schedule(
+            topic,
+            name,
+            os.fsencode(value),
+            cron=cron,
+            every=None if every_ms is None else every_ms / 1000,
+            timezone=timezone,
+            missed=cast("Missed", missed),
+            missed_max=missed_max,
+            headers=[parse_header(each) for each in header or ()],
+        )
+    if as_json:
+        print_json(json_of(described))
+    else:
+        console().print(f"schedule {name} of {topic} is next due at {_time(described.next_ms)}", markup=False)
+
+
+@app.command("list")
+def list_schedules(
+    ctx: typer.Context,
+    topic: Annotated[
+        str | None, typer.Argument(metavar="TOPIC", help="Only of this queue.", autocompletion=complete_topic)
+    ] = None,
+    cluster: ClusterOption = "default",
+    as_json: JsonOption = False,
+) -> None:
+    """List the schedules: when each is due next, and its last task. --json also has values and headers."""
+    with connected(ctx, cluster) as log:
+        schedules = log.describe_schedules(topic)
+    if as_json:
+        print_json([json_of(each) for each in schedules])
+        return
+    rows = Table(
+        *("topic", "name", "when", "missed", "next", "last", "last task"),
+        names=("topic", "name"),
+        spare=("last task", "missed", "last"),
+    )
+    for each in schedules:
+        rows.add_row(
+            each.topic,
+            each.name,
+            f"{each.cron} ({each.timezone})" if each.cron else f"every {say_span(each.every_s or 0)}",
+            {0: "skip", 1: "once"}.get(each.missed_max, f"up to {each.missed_max}"),
+            _time(each.next_ms),
+            _time(each.last_ms),
+            each.last_task or "-",
+        )
+    console().print(rows, markup=False)
+    for each in schedules:
+        if each.problem:
+            say(visible(f"schedule {each.name} of {each.topic} waits: {each.problem}"))
+
+
+@app.command()
+def delete(
+    ctx: typer.Context, topic: TopicArgument, name: NameArgument, cluster: ClusterOption = "default"
+) -> None:
+    """End a schedule. The tasks that it has put stay."""
+    with connected(ctx, cluster) as log:
+        if not log.delete_schedule(topic, name):
+            raise ConfigError(
+                f"topic {topic!r} has no schedule {name!r}",
+                hint="`raftlog schedules list` shows those that exist",
+            )
+    console().print(f"schedule {name} of {topic} is deleted", markup=False)
+
+
+def _time(ms: int | None) -> str:
+    return "-" if ms is None else say_time(ms).replace(".000", "")

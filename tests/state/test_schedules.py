@@ -1,0 +1,85 @@
+"""The schedules of a partition advance with the batches of their tasks, and with nothing else."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from raftlog.errors import ConfigError
+from raftlog.record.batch import BatchHeader, stamped
+from raftlog.record.codec import encode_batch
+from raftlog.record.frame import FrameKind
+from raftlog.record.schedule import Schedule
+from raftlog.state import schedules
+from raftlog.state.partition import PartitionState
+from raftlog.state.schedules import AnnounceOccurrence, DeleteSchedule, SetSchedule
+from tests.state.partition_group import Group
+
+TASK = encode_batch([b"task"], None, 7_005)
+ANNOUNCEMENT = AnnounceOccurrence("tick", 7_000, BatchHeader.parse(TASK).crc)
+
+
+def schedule(name="tick", every_ms=1000, value=b"task"):
+    return Schedule(name, "", "UTC", every_ms, 1, value, ())
+
+
+def put(group):
+    group.append(FrameKind.BATCH, stamped(TASK, group.state.next_offset, group.term))
+
+
+@pytest.fixture
+def group():
+    made = Group()
+    made.command(SetSchedule(schedule(), 6_500))
+    return made
+
+
+def progress(group):
+    state = group.state.schedules.by_name["tick"]
+    return state.after_ms, state.last
+
+
+def test_an_occurrence_is_over_when_its_batch_is_there(group):
+    group.produce(3)
+    group.command(ANNOUNCEMENT)
+    before = group.state.copy()
+    put(group)
+    assert progress(group) == (7_000, (7_000, 3, 7_005))
+    assert before.schedules.by_name["tick"].after_ms == 6_500
+    for at in range(len(group.entries)):
+        assert group.replay(snapshot_at=at) == group.state
+
+
+def test_an_announcement_without_its_batch_counts_for_nothing(group):
+    group.command(ANNOUNCEMENT)
+    group.produce()
+    put(group)
+    assert progress(group) == (6_500, None)
+
+
+def test_a_schedule_may_be_deleted_behind_an_announcement(group):
+    group.command(ANNOUNCEMENT)
+    group.command(DeleteSchedule("tick"))
+    put(group)
+    assert isinstance(group.command(ANNOUNCEMENT), ConfigError)
+    assert msgspec.msgpack.decode(group.state.snapshot())[0] == msgspec.msgpack.decode(
+        PartitionState().snapshot()
+    )[0]
+
+
+def test_only_other_times_let_a_schedule_begin_anew(group):
+    group.command(SetSchedule(schedule(value=b"other"), 9_000))
+    assert progress(group)[0] == 6_500
+    group.command(SetSchedule(schedule(every_ms=2000), 9_000))
+    assert progress(group)[0] == 9_000
+    group.command(SetSchedule(schedule(every_ms=3000), 8_000))  # by a leader whose clock is behind
+    assert progress(group)[0] == 9_000
+
+
+def test_limits_leave_room_to_replace_a_schedule(group, monkeypatch):
+    monkeypatch.setattr(schedules, "SCHEDULES_MAX", 2)
+    half = bytes(schedules.BYTES_MAX // 2)
+    assert group.command(SetSchedule(schedule("large", value=half), 0)) is None
+    assert "at most 2" in str(group.command(SetSchedule(schedule("third"), 0)))
+    assert "together" in str(group.command(SetSchedule(schedule(value=half), 0)))
+    assert group.command(SetSchedule(schedule("large", value=half + b"!"), 0)) is None
