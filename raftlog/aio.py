@@ -46,6 +46,7 @@ from raftlog.client.processing.aio_processing import AioProcessing as Processing
 from raftlog.client.processing.process_loop import describe_work
 from raftlog.client.producer.core import ProducerCore
 from raftlog.client.queue.aio_queue import Queue
+from raftlog.client.queue.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
 from raftlog.client.queue.task_source import source_for
 from raftlog.client.runs import RETENTION_MS
 from raftlog.client.runs.aio_run import Run
@@ -252,6 +253,28 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         processing = Processing(self._connected(), work, fn, source_for)
         self._on_loop().handles.append(processing)
         return processing
+
+    async def dead_letters(
+        self, topic: str, *, source: str | None = None, limit: int = 100, after: str | None = None
+    ) -> list[DeadLetter]:
+        """As :meth:`raftlog.Log.dead_letters`."""
+        return await DeadLetterAdmin(self._cluster, topic, source).some(limit, after)
+
+    async def describe_dead_letter(self, topic: str, letter: str, *, source: str | None = None) -> DeadLetter:
+        """As :meth:`raftlog.Log.describe_dead_letter`."""
+        return await DeadLetterAdmin(self._cluster, topic, source).one(letter)
+
+    async def retry_dead_letters(
+        self, topic: str, letters: Letters, *, source: str | None = None
+    ) -> list[LetterOutcome]:
+        """As :meth:`raftlog.Log.retry_dead_letters`."""
+        return await DeadLetterAdmin(self._cluster, topic, source).finish(letters, retry=True)
+
+    async def remove_dead_letters(
+        self, topic: str, letters: Letters, *, source: str | None = None
+    ) -> list[LetterOutcome]:
+        """As :meth:`raftlog.Log.remove_dead_letters`."""
+        return await DeadLetterAdmin(self._cluster, topic, source).finish(letters, retry=False)
 
     async def close(self) -> None:
         """As :meth:`raftlog.Log.close`, for everything that was created on this loop. What belongs to other

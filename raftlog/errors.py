@@ -542,7 +542,7 @@ class TaskLost(RaftlogError):
 class TaskFailed(RaftlogError):
     """The task has failed for good, and is in the topic of dead letters. Details: reason."""
 
-    hint = "`raftlog queues revive` gives dead letters out again"
+    hint = "`raftlog dead-letters` lists dead letters, and gives them out again"
 
 
 class TaskCancelled(RaftlogError):

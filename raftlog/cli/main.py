@@ -25,6 +25,7 @@ from raftlog.cli import (
     cluster,
     console,
     consume,
+    dead_letters,
     groups,
     health,
     produce,
@@ -87,6 +88,7 @@ app.command("health")(health.health)
 app.add_typer(topics.app, name="topics")
 app.add_typer(groups.app, name="groups")
 app.add_typer(queues.app, name="queues")
+app.add_typer(dead_letters.app, name="dead-letters")
 app.add_typer(schedules.app, name="schedules")
 app.add_typer(transactions.app, name="transactions")
 app.add_typer(users.app, name="users")

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Literal, cast
 
 import typer
 
 from raftlog.cli.completion import complete_topic
 from raftlog.cli.names import QuietOption, print_names
-from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json
+from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade
 
 if TYPE_CHECKING:
     from raftlog.client.admin.queues import QueueDescription
+    from raftlog.client.log import Log
+    from raftlog.client.queue.dead_letter_admin import LetterOutcome
 
 app = typer.Typer(
     help="List, describe, reset and delete queues of tasks, and revive dead letters.", no_args_is_help=True
@@ -23,6 +26,12 @@ TopicArgument = Annotated[
     str, typer.Argument(metavar="TOPIC", help="Name of the queue.", autocompletion=complete_topic)
 ]
 GroupOption = Annotated[str, typer.Option("--group", "-g", metavar="GROUP", help="Of these workers.")]
+FromOption = Annotated[
+    str | None,
+    typer.Option(
+        "--from", metavar="TOPIC", help="Topic of the dead letters, if not the queue's name with .dead."
+    ),
+]
 YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
 
 
@@ -174,21 +183,34 @@ def delete(
 def revive(
     ctx: typer.Context,
     topic: TopicArgument,
-    dead_letters: Annotated[
-        str | None,
-        typer.Option(
-            "--from", metavar="TOPIC", help="Where they are, if not in the queue's name with .dead."
-        ),
-    ] = None,
+    dead_letters: FromOption = None,
     cluster: ClusterOption = "default",
 ) -> None:
-    """Put a queue's dead letters back into it, each once. They begin with their first attempt."""
-    from raftlog.client.processing.dead_letters import revived, topic_for
-
-    source = dead_letters or topic_for(topic)
-    with (
-        connected(ctx, cluster) as log,
-        log.process(source, topic, group=f"{topic[:200]}.revive", fn=revived, until="end") as work,
-    ):
-        count = work.wait().records_out
+    """Put a queue's dead letters back into it, each once, as `raftlog dead-letters retry --all` does. They
+    begin with their first attempt."""
+    with connected(ctx, cluster) as log:
+        try:
+            outcomes = log.retry_dead_letters(topic, "all", source=dead_letters)
+            count = sum(each.refusal is None for each in outcomes)
+        except (NeedsUpgrade, IncompatibleVersion):
+            outcomes, count = [], _revive_without_queues(log, topic, dead_letters)
     console().print(f"{count} dead letters are tasks of {topic} again", markup=False)
+    say_refusals(outcomes)
+
+
+def _revive_without_queues(log: Log, topic: str, source: str | None) -> int:
+    """Below feature level 6 there are no queues, but dead letters of ``log.process``. A consumer group takes
+    all of them, and its offsets go on counting after the upgrade."""
+    from raftlog.client.processing.dead_letters import revive_group, revived, topic_for
+
+    with log.process(source or topic_for(topic), topic, revive_group(topic), revived, until="end") as work:
+        return work.wait().records_out
+
+
+def say_refusals(outcomes: Sequence[LetterOutcome]) -> None:
+    """Say with which dead letters nothing was done, and fail if there are any."""
+    refused = [each for each in outcomes if each.refusal is not None]
+    for each in refused:
+        say(f"dead letter {each.letter}: {each.refusal}")
+    if refused:
+        raise typer.Exit(1)

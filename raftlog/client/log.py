@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from raftlog.client.processing.outcome import Processing
     from raftlog.client.processing.work import Work
     from raftlog.client.queue.blocking import Queue
+    from raftlog.client.queue.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
     from raftlog.client.runs.blocking import Run
     from raftlog.client.sync.consumer import Consumer
     from raftlog.client.sync.producer import Producer
@@ -312,6 +313,66 @@ class Log(BlockingMethods):
         run = Run(self, client, name, serde or json, retention_ms)
         client.handles.add(run)
         return run
+
+    # -- dead letters ----------------------------------------------------------------------------------------
+
+    def dead_letters(
+        self, topic: str, *, source: str | None = None, limit: int = 100, after: str | None = None
+    ) -> list[DeadLetter]:
+        """List a queue's dead letters, the oldest first, without those that were retried or removed.
+
+        Args:
+            topic: the queue's.
+            source: the topic of its dead letters, if that is not the queue's name with ``.dead``.
+            limit: at most so many.
+            after: the id of the last one of an earlier list.
+
+        Raises:
+            ConfigError, UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._letters(topic, source).some(limit, after))
+
+    def describe_dead_letter(self, topic: str, letter: str, *, source: str | None = None) -> DeadLetter:
+        """Describe the one of :meth:`dead_letters` that has the id ``letter``.
+
+        Raises:
+            UnknownTask: there is none, or it was retried or removed.
+            ConfigError, UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._letters(topic, source).one(letter))
+
+    def retry_dead_letters(
+        self, topic: str, letters: Letters, *, source: str | None = None
+    ) -> list[LetterOutcome]:
+        """Put dead letters back into their queue as new tasks, which are due at once and have all their
+        attempts. Each is put once, however many try that at a time. After an error or an interrupt, a letter
+        is either a task or still dead.
+
+        Args:
+            topic: the queue's.
+            letters: their ids, or "all".
+            source: as for :meth:`dead_letters`.
+
+        Returns:
+            For each letter the id of its ``task``, or a ``refusal``: it is not dead, or the topic does not
+            take it.
+
+        Raises:
+            ConfigError, UnknownTopic, NeedsUpgrade, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._letters(topic, source).finish(letters, retry=True))
+
+    def remove_dead_letters(
+        self, topic: str, letters: Letters, *, source: str | None = None
+    ) -> list[LetterOutcome]:
+        """Give dead letters up. Their records stay in their topic until its retention removes them.
+        Otherwise as :meth:`retry_dead_letters`."""
+        return self._call(self._letters(topic, source).finish(letters, retry=False))
+
+    def _letters(self, topic: str, source: str | None) -> DeadLetterAdmin:
+        from raftlog.client.queue.dead_letter_admin import DeadLetterAdmin
+
+        return DeadLetterAdmin(self._connected().cluster, topic, source)
 
     # -- closing ---------------------------------------------------------------------------------------------
 

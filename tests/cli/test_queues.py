@@ -100,4 +100,5 @@ def test_health_names_queues_that_nobody_serves(cluster: LocalCluster) -> None:
 
     assert "5 tasks and no workers" in judged()[0]
     assert judged(idle_s=599.0) == judged(waiting=0) == judged(workers={"w": 1}) == []
+    assert judged(topic="videos.dead", group="videos.revive") == []
     assert "gaps" in judged(is_full=True)[0]

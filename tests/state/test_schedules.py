@@ -62,9 +62,10 @@ def test_a_schedule_may_be_deleted_behind_an_announcement(group):
     group.command(DeleteSchedule("tick"))
     put(group)
     assert isinstance(group.command(ANNOUNCEMENT), ConfigError)
-    assert msgspec.msgpack.decode(group.state.snapshot())[0] == msgspec.msgpack.decode(
-        PartitionState().snapshot()
-    )[0]
+    assert (
+        msgspec.msgpack.decode(group.state.snapshot())[0]
+        == msgspec.msgpack.decode(PartitionState().snapshot())[0]
+    )
 
 
 def test_only_other_times_let_a_schedule_begin_anew(group):

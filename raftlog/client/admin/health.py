@@ -22,7 +22,7 @@ from raftlog.client.admin.descriptions import (
     TopicDescription,
 )
 from raftlog.client.admin.groups import GroupAdmin
-from raftlog.client.admin.queues import QueueAdmin, QueueDescription
+from raftlog.client.admin.queues import REVIVE_ENDING, QueueAdmin, QueueDescription
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.leaderless import CAUSE, RECOVER, consent, lost_power
 from raftlog.client.cluster.process_client import Connects
@@ -478,6 +478,8 @@ def _lags(groups: Iterable[GroupDescription], lag_max: int, cluster: str) -> Ite
 def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Iterator[Problem]:
     """Queues whose tasks nobody does, and those with too many gaps."""
     for each in queues:
+        if each.group.endswith(REVIVE_ENDING):
+            continue  # dead letters wait for people, not for workers
         name = f"{visible(each.topic)} of group {visible(each.group)}"
         look = shell_command("raftlog queues describe", each.topic, group=each.group, cluster=_named(cluster))
         if each.is_full:

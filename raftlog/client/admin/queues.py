@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 WORKERS: Final = "workers"
 """The group of a queue, unless somebody names another one."""
+REVIVE_ENDING: Final = ".revive"
+"""Of the group whose queue, on a topic of dead letters, notes which of them were retried or removed."""
 
 
 class QueuePartitionDescription(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.queues import REVIVE_ENDING
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient, raise_refusal
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
@@ -41,6 +42,11 @@ _AUTO_REPLICAS: Final = 3
 def topic_for(source: str) -> str:
     """The dead-letter topic of a source, unless ``dead_letters`` names one."""
     return name_with_ending(source, _ENDING)
+
+
+def revive_group(topic: str) -> str:
+    """The group that notes which dead letters of a queue were retried or removed."""
+    return topic[:200] + REVIVE_ENDING
 
 
 async def exists(cluster: ClusterClient, name: str) -> bool:
@@ -174,7 +180,18 @@ def _size_of(letter: Output) -> int:
     return len(letter.value or b"") + len(letter.key or b"") + headers
 
 
+def why_dead(letter: Record) -> dict[str, str]:
+    """What :func:`dead_letter` has added to a record, by the names that follow ``dead.``."""
+    return {
+        name.removeprefix("dead."): (value or b"").decode(errors="replace")
+        for name, value in letter.headers
+        if name.startswith("dead.")
+    }
+
+
 def revived(letter: Record) -> Output:
-    """The record that has become this dead letter, for the topic from which it came."""
-    headers = tuple(each for each in letter.headers if not each[0].startswith("dead."))
+    """The record that has become this dead letter, for the topic from which it came. It is due at once."""
+    headers = tuple(
+        each for each in letter.headers if not each[0].startswith("dead.") and each[0] != "task.due"
+    )
     return Output(letter.value, letter.key, headers=headers, timestamp_ms=letter.timestamp_ms)

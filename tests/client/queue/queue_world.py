@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from raftlog import aio
@@ -29,6 +29,15 @@ class QueueWorld(World):
     def run(self, work: Coroutine[Any, Any, T], node: str = "main", seconds: float = 120.0) -> T:
         """Run something in a process, and wait for it."""
         return self.cluster.run(work, node=node, seconds=seconds)
+
+    def use(self, use: Callable[[aio.Log], Awaitable[T]], node: str = "user") -> T:
+        """What a process makes of a new Log."""
+
+        async def run() -> T:
+            async with self.log(node) as log:
+                return await use(log)
+
+        return self.run(run(), node)
 
     def kill(self, node: str) -> None:
         """Kill a process."""

@@ -27,20 +27,12 @@ MINUTE = 60_000
 HOUR = 60 * MINUTE
 
 
-def ask(world, use):
-    async def run():
-        async with world.log("user") as log:
-            return await use(log)
-
-    return world.run(run(), "user")
-
-
 def repeat(world, name="tick", value=b"v", **options):
-    return ask(world, lambda log: log.set_schedule(TOPIC, name, value, **options))
+    return world.use(lambda log: log.set_schedule(TOPIC, name, value, **options))
 
 
 def described(world):
-    return ask(world, lambda log: log.describe_schedules())
+    return world.use(lambda log: log.describe_schedules())
 
 
 def times(records, name="tick"):
@@ -180,8 +172,8 @@ def test_setting_it_again_changes_nothing_and_another_value_keeps_its_times():
             world.loop.run_for(0.499)
             repeat(world, value=b"%d" % number, every=1)
         world.loop.run_for(1)
-        assert ask(world, lambda log: log.delete_schedule(TOPIC, "tick"))
-        assert not ask(world, lambda log: log.delete_schedule(TOPIC, "tick"))
+        assert world.use(lambda log: log.delete_schedule(TOPIC, "tick"))
+        assert not world.use(lambda log: log.delete_schedule(TOPIC, "tick"))
         records = world.read(TOPIC)
         world.loop.run_for(3)
         assert world.read(TOPIC) == records
@@ -193,7 +185,7 @@ def test_schedules_go_on_with_more_partitions_and_end_with_their_topic():
     config = {"cleanup_policy": "compact", "message_timestamp_type": "LogAppendTime"}
     with QueueWorld(1, topic_config=config) as world:
         first_ms = repeat(world, every=1).next_ms
-        ask(world, lambda log: log.add_partitions(TOPIC, 3, allow_key_reorder=True))
+        world.use(lambda log: log.add_partitions(TOPIC, 3, allow_key_reorder=True))
         world.loop.run_for(3)
         assert_one_each(world, first_ms, 1000, 3)
 
@@ -205,7 +197,7 @@ def test_schedules_go_on_with_more_partitions_and_end_with_their_topic():
             await log.create_topic(TOPIC)
             assert await log.describe_schedules(TOPIC) == []
 
-        ask(world, make_anew)
+        world.use(make_anew)
         world.loop.run_for(3)
         assert world.read(TOPIC) == []
 
@@ -213,7 +205,7 @@ def test_schedules_go_on_with_more_partitions_and_end_with_their_topic():
 def test_a_task_that_the_topic_does_not_take_any_more_waits_and_says_why():
     with QueueWorld(1) as world:
         first_ms = repeat(world, value=bytes(5000), every=2).next_ms
-        ask(world, lambda log: log.alter_topic(TOPIC, {"max_message_bytes": 2000}))
+        world.use(lambda log: log.alter_topic(TOPIC, {"max_message_bytes": 2000}))
         world.loop.run_for(3)
         index = world.replica(0).machine.applied_index
         world.loop.run_for(6)
@@ -221,7 +213,7 @@ def test_a_task_that_the_topic_does_not_take_any_more_waits_and_says_why():
         assert "max_message_bytes is 2000" in described(world)[0].problem
         with pytest.raises(RecordTooLarge):
             repeat(world, "other", bytes(5000), every=2)
-        ask(world, lambda log: log.alter_topic(TOPIC, {"max_message_bytes": 9000}))
+        world.use(lambda log: log.alter_topic(TOPIC, {"max_message_bytes": 9000}))
         world.loop.run_for(6)
         assert described(world)[0].problem is None
         assert_one_each(world, first_ms, 2000, 7)
@@ -272,7 +264,7 @@ def test_wrong_schedules_are_refused():
         assert await log.describe_schedules() == []
 
     with QueueWorld(1) as world:
-        ask(world, try_all)
+        world.use(try_all)
 
 
 def test_only_readers_see_what_a_schedule_puts():

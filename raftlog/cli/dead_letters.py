@@ -1,0 +1,145 @@
+"""``raftlog dead-letters``: lists, shows, retries and removes the tasks that have failed for good."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import typer
+
+from raftlog.cli.details import AfterOption, LimitOption, preview, print_details, say_more
+from raftlog.cli.format import json_of
+from raftlog.cli.names import QuietOption, print_names
+from raftlog.cli.queues import FromOption, TopicArgument, YesOption, say_refusals
+from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json
+from raftlog.cli.tables import Table
+from raftlog.cli.times import say_time
+
+if TYPE_CHECKING:
+    from raftlog.client.queue.dead_letter_admin import LetterOutcome
+
+app = typer.Typer(help="List, show, retry and remove tasks that have failed for good.", no_args_is_help=True)
+
+LettersArgument = Annotated[
+    list[str] | None, typer.Argument(metavar="[LETTER]...", help="Their ids, as the list has them: 0:12.")
+]
+AllOption = Annotated[bool, typer.Option("--all", help="All that are dead now.")]
+
+
+@app.command("list")
+def list_letters(
+    ctx: typer.Context,
+    topic: TopicArgument,
+    source: FromOption = None,
+    limit: LimitOption = 100,
+    after: AfterOption = None,
+    cluster: ClusterOption = "default",
+    quiet: QuietOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """List a queue's dead letters, the oldest first, without those that were retried or removed."""
+    with connected(ctx, cluster) as log:
+        found = log.dead_letters(topic, source=source, limit=limit + 1, after=after)
+    letters = found[:limit]
+    if quiet:
+        print_names(each.id for each in letters)
+    elif as_json:
+        print_json(json_of(letters))
+    else:
+        rows = Table(
+            *("letter", "task", "attempts", "value", "reason"),
+            right=frozenset({"attempts"}),
+            names=("value", "reason"),
+            spare=("attempts", "task"),
+        )
+        for each in letters:
+            attempts = "-" if each.attempts is None else str(each.attempts)
+            rows.add_row(each.id, each.task or "-", attempts, preview(each.value), preview(each.reason))
+        console().print(rows, markup=False)
+    if len(found) > limit:
+        say_more(letters[-1].id)
+
+
+@app.command()
+def show(
+    ctx: typer.Context,
+    topic: TopicArgument,
+    letter: Annotated[str, typer.Argument(metavar="LETTER", help="Its id, as the list has it: 0:12.")],
+    source: FromOption = None,
+    cluster: ClusterOption = "default",
+    as_json: JsonOption = False,
+) -> None:
+    """Show a dead letter: why it has failed, its headers and its value."""
+    with connected(ctx, cluster) as log:
+        found = log.describe_dead_letter(topic, letter, source=source)
+    if as_json:
+        print_json(json_of(found))
+        return
+    facts = {
+        "letter": found.id,
+        "task": found.task,
+        "topic": found.topic,
+        "group": found.group,
+        "put at": say_time(found.timestamp_ms),
+        "attempts": found.attempts,
+        "reason": found.reason,
+    }
+    print_details(facts, found.key, found.headers, found.value)
+
+
+@app.command()
+def retry(
+    ctx: typer.Context,
+    topic: TopicArgument,
+    letters: LettersArgument = None,
+    every: AllOption = False,
+    source: FromOption = None,
+    cluster: ClusterOption = "default",
+    as_json: JsonOption = False,
+) -> None:
+    """Put dead letters back into their queue, each once. They are new tasks, with all their attempts."""
+    chosen = _chosen(letters, every)
+    with connected(ctx, cluster) as log:
+        outcomes = log.retry_dead_letters(topic, chosen, source=source)
+    _print_outcomes(outcomes, f"are tasks of {topic} again" if every else None, as_json)
+
+
+@app.command()
+def remove(
+    ctx: typer.Context,
+    topic: TopicArgument,
+    letters: LettersArgument = None,
+    every: AllOption = False,
+    source: FromOption = None,
+    cluster: ClusterOption = "default",
+    yes: YesOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Give dead letters up: they are not listed or retried any more. Their records stay in their topic until
+    its retention removes them."""
+    chosen = _chosen(letters, every)
+    if every and not yes:
+        typer.confirm(f"Remove all dead letters of queue {topic}?", abort=True, err=True)
+    with connected(ctx, cluster) as log:
+        outcomes = log.remove_dead_letters(topic, chosen, source=source)
+    _print_outcomes(outcomes, "are removed" if every else None, as_json)
+
+
+def _chosen(letters: list[str] | None, every: bool) -> Literal["all"] | list[str]:
+    if bool(letters) == every:
+        raise typer.BadParameter("name dead letters, or give --all")
+    return letters or "all"
+
+
+def _print_outcomes(outcomes: Sequence[LetterOutcome], summary: str | None, as_json: bool) -> None:
+    """Print a line for each letter, or with a ``summary`` one for all."""
+    done = [each for each in outcomes if each.refusal is None]
+    if as_json:
+        print_json(outcomes)
+    elif summary is not None:
+        console().print(f"{len(done)} dead letters {summary}", markup=False)
+    else:
+        for each in done:
+            now = "removed" if each.task is None else f"task {each.task} now"
+            console().print(f"dead letter {each.letter} is {now}", markup=False)
+    say_refusals(outcomes)

@@ -1,0 +1,51 @@
+"""How single tasks and dead letters are printed: in a list that has pages, and each by itself."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Final
+
+import typer
+
+from raftlog.cli.session import say, write_out
+from raftlog.telemetry.visible import visible
+
+LimitOption = Annotated[int, typer.Option("--limit", "-n", metavar="N", min=1, help="At most so many.")]
+AfterOption = Annotated[
+    str | None, typer.Option("--after", metavar="ID", help="Go on behind this one of an earlier list.")
+]
+
+_PREVIEW_CHARS: Final = 60
+
+
+def preview(given: bytes | str | None) -> str:
+    """The beginning of a value or a text, for a cell."""
+    text = _text(given[: 4 * _PREVIEW_CHARS + 4]) if given is not None else "-"
+    return text if len(text) <= _PREVIEW_CHARS else f"{text[: _PREVIEW_CHARS - 1]}…"
+
+
+def say_more(last_id: str) -> None:
+    """Say that a list goes on."""
+    say(f"there are more: go on with --after {last_id}, or raise --limit")
+
+
+def print_details(
+    facts: Mapping[str, object],
+    key: bytes | None,
+    headers: Iterable[tuple[str, bytes | None]],
+    value: bytes | None,
+) -> None:
+    """Print a line for each fact that is not None, and then the record, whole."""
+    lines = [
+        *facts.items(),
+        ("key", key),
+        *(("header", f"{name}={_text(each or b'')}") for name, each in headers),
+        ("value", value),
+    ]
+    width = max(len(name) for name, _ in lines)
+    shown = (f"{name:{width}}  {visible(_text(each))}\n" for name, each in lines if each is not None)
+    write_out("".join(shown).encode())
+
+
+def _text(given: object) -> str:
+    return given.decode(errors="backslashreplace") if isinstance(given, bytes) else str(given)

@@ -1,0 +1,342 @@
+"""The dead letters of a queue, one by one: look at them, retry them, remove them.
+
+Their topic is itself a queue, of the group ``<queue>.revive``: a letter is dead until it is finished there.
+Removing finishes it. Retrying finishes it in a transaction that also puts its task, so that happens once,
+however many try it, and wherever they are interrupted.
+
+``raftlog queues revive`` of commit a711ed59 has read them as a consumer group of the same name. Letters below
+that group's offsets count as finished.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.aio.producer import Producer
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.retry import BACKOFF
+from raftlog.client.consumer.offsets import OffsetFinder, check_count
+from raftlog.client.processing.dead_letters import exists, revive_group, revived, topic_for, why_dead
+from raftlog.client.processing.work import Output
+from raftlog.client.producer.delivery import Delivery
+from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
+from raftlog.client.queue.core import id_of_put
+from raftlog.client.queue.looking import Page, QueuePartition, present_topic, record_at
+from raftlog.client.queue.outcomes import TRANSACTION_TIMEOUT_MS, wait_for_outcome
+from raftlog.client.queue.task import TaskId
+from raftlog.config import ProducerConfig
+from raftlog.errors import (
+    CommitInDoubt,
+    ConfigError,
+    InvalidRecord,
+    InvalidTopic,
+    RaftlogError,
+    RecordTooLarge,
+    UnknownTask,
+    UnknownTopic,
+)
+from raftlog.names import validate_topic_name
+from raftlog.net.rpc import OFFSET_LATEST
+from raftlog.net.rpc_queues import (
+    NO_WORKER,
+    OPEN,
+    AlterQueueRequest,
+    SettledTasks,
+    SettleTasksRequest,
+    transactional_id_of,
+)
+from raftlog.record.runs import Runs
+from raftlog.record.types import Headers, Record
+
+Letters: TypeAlias = Literal["all"] | Iterable[str]
+
+_ID: Final = re.compile(r"([0-9]{1,9}):([0-9]{1,18})")
+_PATIENCE_S: Final = 4 * TRANSACTION_TIMEOUT_MS / 1000
+"""Letters that a killed process was retrying are free again when its transaction has timed out."""
+_CLOSE_S: Final = 5.0
+_NOT_DEAD: Final = "there is no such dead letter, or it was retried or removed"
+
+
+class DeadLetter(msgspec.Struct, frozen=True):
+    """A task that has failed for good, and was neither retried nor removed. What its headers do not say is
+    None, as for the letters of share groups."""
+
+    id: str
+    """Partition and offset in the topic of dead letters, as in "0:12"."""
+    task: str | None
+    """The id that it had as a task."""
+    topic: str | None
+    """Where that was."""
+    group: str | None
+    attempts: int | None
+    reason: str | None
+    timestamp_ms: int
+    """When the task was put."""
+    key: bytes | None
+    value: bytes | None
+    headers: Headers
+
+
+class LetterOutcome(msgspec.Struct, frozen=True):
+    """What has become of a dead letter that was to be retried or removed."""
+
+    letter: str
+    """Its id."""
+    task: str | None = None
+    """The id of the new task, if it was retried."""
+    refusal: str | None = None
+    """Why nothing was done; None: it was done."""
+
+
+class DeadLetterAdmin:
+    """The dead letters of one queue.
+
+    Args:
+        cluster: the client on whose event loop this runs.
+        topic: the queue's.
+        source: the topic of its dead letters; None: the usual one.
+    """
+
+    def __init__(self, cluster: ClusterClient, topic: str, source: str | None) -> None:
+        if source == topic:
+            raise ConfigError(f"the dead letters of {topic!r} are not in its own topic")
+        self._cluster = cluster
+        self._topic = validate_topic_name(topic)
+        self._source = topic_for(topic) if source is None else source
+        self._is_named = source is not None
+        self._group = revive_group(topic)
+        self._revived_below: dict[int, int] = {}
+
+    # -- looking ---------------------------------------------------------------------------------------------
+
+    async def some(self, limit: int, after: str | None) -> list[DeadLetter]:
+        """See :meth:`raftlog.Log.dead_letters`."""
+        check_count(limit, "limit")
+        found: list[DeadLetter] = []
+        async with aclosing(self._pages(await self._partitions(), after)) as pages:
+            async for _, page in pages:
+                found += [_describe(letter) for letter, _ in page.unfinished[: limit - len(found)]]
+                if len(found) == limit:
+                    break
+        return found
+
+    async def one(self, letter_id: str) -> DeadLetter:
+        """See :meth:`raftlog.Log.describe_dead_letter`."""
+        found = await self._find(await self._partitions(), _parse(letter_id))
+        if found is None:
+            raise UnknownTask(f"{letter_id} of {self._source!r}: {_NOT_DEAD}")
+        return _describe(found)
+
+    async def of_task(self, task: TaskId, group: str) -> DeadLetter | None:
+        """The letter that a task has become; None: it is not among those that are dead."""
+        wanted = self._topic, group, task.partition, task.offset
+        async with aclosing(self._pages(await self._partitions(), None)) as pages:
+            async for _, page in pages:
+                for letter, _ in page.unfinished:
+                    why = why_dead(letter)
+                    # a deleted topic of this name had the same offsets
+                    if (why.get("topic"), why.get("group"), *(_place(why) or ())) == wanted and (
+                        letter.timestamp_ms >= task.time_ms
+                    ):
+                        return _describe(letter)
+        return None
+
+    async def _partitions(self) -> list[QueuePartition]:
+        """Those of the letters. Their topic is created with the first one."""
+        await present_topic(self._cluster, self._topic)
+        if not (self._is_named or await exists(self._cluster, self._source)):
+            return []
+        views = (await present_topic(self._cluster, self._source)).partitions
+        places = [(self._source, each.index) for each in views]
+        offsets = await GroupAdmin(self._cluster).committed(self._group, places, CALL_TIMEOUT_S)
+        self._revived_below = {index: offset for (_, index), offset in offsets.items()}
+        return [QueuePartition(self._cluster, each, self._group) for each in views]
+
+    async def _pages(
+        self, partitions: Sequence[QueuePartition], after: str | None
+    ) -> AsyncGenerator[tuple[QueuePartition, Page]]:
+        first, last_seen = (0, -1) if after is None else _parse(after)
+        for index, partition in enumerate(partitions[first:], first):
+            start = max(self._revived_below.get(index, 0), last_seen + 1 if index == first else 0)
+            async with aclosing(partition.pages(start)) as pages:
+                async for page in pages:
+                    yield partition, page
+
+    async def _find(self, partitions: Sequence[QueuePartition], place: tuple[int, int]) -> Record | None:
+        index, offset = place
+        if index >= len(partitions) or offset < self._revived_below.get(index, 0):
+            return None
+        letter = await record_at(self._cluster, partitions[index].view, offset)
+        return letter if letter is not None and await partitions[index].unfinished([letter]) else None
+
+    # -- changing --------------------------------------------------------------------------------------------
+
+    async def finish(self, letters: Letters, *, retry: bool) -> list[LetterOutcome]:
+        """See :meth:`raftlog.Log.retry_dead_letters` and :meth:`raftlog.Log.remove_dead_letters`."""
+        is_all = isinstance(letters, str) and letters == "all"
+        if not is_all and (isinstance(letters, str) or not isinstance(letters, Iterable)):
+            raise ConfigError(f"letters={letters!r} is neither 'all' nor a list of ids")
+        places = [] if is_all else list(dict.fromkeys(map(_parse, letters)))
+        partitions = await self._partitions()
+        await self._open(partitions)
+        outcomes: list[LetterOutcome] = []
+        async with self._producer() as producer:
+            for place in places:
+                letter = await self._find(partitions, place)
+                done = (
+                    [] if letter is None else await self._end(producer, partitions[place[0]], [letter], retry)
+                )
+                outcomes += done or [LetterOutcome(_id(*place), refusal=_NOT_DEAD)]
+            async with aclosing(self._pages(partitions if is_all else (), None)) as pages:
+                async for partition, page in pages:
+                    outcomes += await self._end(
+                        producer, partition, [each for each, _ in page.unfinished], retry
+                    )
+                    await self._settle(partition, page.no_records)  # else each would leave a gap
+        return outcomes
+
+    async def _open(self, partitions: Sequence[QueuePartition]) -> None:
+        """Make sure that the letters are a queue, which keeps none from retention. It takes over what the
+        consumer group says, whose offsets expire."""
+        for partition in partitions:
+            view = partition.view
+            request = AlterQueueRequest(view.topic_id, view.index, self._group, OPEN, keeps=False)
+            await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
+            if below := self._revived_below.get(view.index, 0):
+                end = await OffsetFinder(self._cluster).find(view, OFFSET_LATEST)
+                await self._settle(partition, Runs([(0, min(below, end))] if end else ()))
+
+    async def _settle(self, partition: QueuePartition, offsets: Runs) -> None:
+        view = partition.view
+        if offsets:
+            finished = [SettledTasks(view.index, offsets.packed())]
+            request = SettleTasksRequest(view.topic_id, self._group, NO_WORKER, finished)
+            await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
+
+    @asynccontextmanager
+    async def _producer(self) -> AsyncIterator[Producer]:
+        name = transactional_id_of(self._group, self._cluster.runtime.random.randbytes(16).hex())
+        config = ProducerConfig(transactional_id=name, transaction_timeout_ms=TRANSACTION_TIMEOUT_MS)
+        producer = Producer(self._cluster, config)
+        try:
+            yield producer
+        finally:
+            with suppress(RaftlogError):  # nothing is open, or its timeout ends it
+                await producer.close(_CLOSE_S)
+
+    async def _end(
+        self, producer: Producer, partition: QueuePartition, letters: list[Record], retry: bool
+    ) -> list[LetterOutcome]:
+        """Finish these letters together. Those that others finish first have no outcome."""
+        clock = asyncio.get_running_loop().time
+        deadline, failures = clock() + _PATIENCE_S, 0
+        refused: list[LetterOutcome] = []
+        while letters:
+            try:
+                outcomes = await self._commit(producer, partition, letters, retry)
+            except RaftlogError as error:
+                if not (error.retriable or error.abortable) or clock() > deadline:
+                    raise
+                failures += 1
+                await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
+                letters = [each for each, _ in await partition.unfinished(letters)]
+                continue
+            if not any(each.refusal for each in outcomes):
+                return refused + outcomes
+            refused += outcomes
+            unfit = {each.letter for each in outcomes}
+            letters = [each for each in letters if _id(each.partition, each.offset) not in unfit]
+        return refused
+
+    async def _commit(
+        self, producer: Producer, partition: QueuePartition, letters: Sequence[Record], retry: bool
+    ) -> list[LetterOutcome]:
+        """One transaction. If some letters cannot become tasks, it is aborted, and only these have
+        outcomes."""
+        view = partition.view
+        owner = TaskOwner(view.topic, view.topic_id, self._group, NO_WORKER)
+        tasks = {view.index: FinishedTasks(Runs.of(each.offset for each in letters).packed(), -1)}
+        deliveries: dict[str, Delivery] = {}
+        refused: list[LetterOutcome] = []
+        txn = producer.transaction()
+        try:
+            async with txn:
+                # first, so that nothing is written for letters that others have
+                await producer._manager.finish_tasks(owner, tasks, lambda: None)
+                for letter in letters if retry else ():
+                    letter_id = _id(letter.partition, letter.offset)
+                    try:
+                        task = await self._task_of(letter)
+                        deliveries[letter_id] = await txn.send(
+                            self._topic, task.value, task.key, task.headers, None, task.timestamp_ms
+                        )
+                    except (InvalidRecord, RecordTooLarge, UnknownTask) as error:
+                        refused.append(LetterOutcome(letter_id, refusal=error.message))
+                if refused:
+                    await txn.abort()
+                    return refused
+        except CommitInDoubt:
+            await wait_for_outcome(txn, self._group)
+        if not retry:
+            return [LetterOutcome(_id(each.partition, each.offset)) for each in letters]
+        return [LetterOutcome(name, id_of_put(await each)) for name, each in deliveries.items()]
+
+    async def _task_of(self, letter: Record) -> Output:
+        """The task that a letter has been. One that was too large only says where that is.
+
+        Raises:
+            UnknownTask: it is not there any more.
+        """
+        why = why_dead(letter)
+        if "left_out" not in why:
+            return revived(letter)
+        place = _place(why)
+        with suppress(UnknownTopic, InvalidTopic):
+            views = (await present_topic(self._cluster, why.get("topic", ""))).partitions
+            if place is not None and place[0] < len(views):
+                record = await record_at(self._cluster, views[place[0]], place[1])
+                if record is not None and record.timestamp_ms <= letter.timestamp_ms:
+                    return revived(record)
+        raise UnknownTask("its task was too large for a dead letter, and is not in its own topic any more")
+
+
+def _id(partition: int, offset: int) -> str:
+    return f"{partition}:{offset}"
+
+
+def _parse(letter_id: object) -> tuple[int, int]:
+    found = _ID.fullmatch(letter_id) if isinstance(letter_id, str) else None
+    if found is None:
+        raise ConfigError(f"{letter_id!r} is no id of a dead letter, such as '0:12'")
+    return int(found[1]), int(found[2])
+
+
+def _place(why: dict[str, str]) -> tuple[int, int] | None:
+    """Partition and offset of the record that has become a letter."""
+    found = _ID.fullmatch(f"{why.get('partition')}:{why.get('offset')}")
+    return None if found is None else (int(found[1]), int(found[2]))
+
+
+def _describe(letter: Record) -> DeadLetter:
+    why = why_dead(letter)
+    place, attempts = _place(why), why.get("attempts", "")
+    return DeadLetter(
+        _id(letter.partition, letter.offset),
+        None if place is None else str(TaskId(*place, letter.timestamp_ms)),
+        why.get("topic"),
+        why.get("group"),
+        int(attempts) if re.fullmatch("[0-9]{1,18}", attempts) else None,
+        why.get("error"),
+        letter.timestamp_ms,
+        letter.key,
+        letter.value,
+        letter.headers,
+    )

@@ -1,0 +1,140 @@
+"""Looks at the tasks of a queue without taking them: reads their records, and asks the leader what has become
+of each."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+from typing import Final, NamedTuple
+
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
+from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.errors import InvalidTopic, OffsetOutOfRange
+from raftlog.names import validate_topic_name
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
+from raftlog.net.rpc_queues import FINISHED, DescribeQueuesRequest, DescribeQueuesResponse, TaskRow
+from raftlog.record.batch import TRANSACTIONAL, BatchHeader
+from raftlog.record.codec import decode_batch
+from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
+from raftlog.record.runs import Runs
+from raftlog.record.types import Record
+
+PAGE_RECORDS: Final = 2_000
+_READ_BYTES: Final = 1 << 20
+
+
+class Page(NamedTuple):
+    """A piece of a partition."""
+
+    unfinished: list[tuple[Record, TaskRow | None]]
+    """The row is None if the partition has no such queue yet."""
+    no_records: Runs
+    """Markers of transactions, what these have aborted, and what compaction has removed."""
+
+
+async def present_topic(cluster: ClusterClient, name: str) -> TopicView:
+    """The topic that has this name now, with all of its partitions.
+
+    Raises:
+        UnknownTopic, InvalidTopic, ConnectionLost, RequestTimeout.
+    """
+    await cluster.metadata([validate_topic_name(name)], timeout=CALL_TIMEOUT_S)
+    view = await cluster.topic(name, timeout=CALL_TIMEOUT_S)
+    if view.internal:
+        raise InvalidTopic(f"topic {name!r} is internal: it holds no tasks")
+    return view
+
+
+async def record_at(cluster: ClusterClient, view: PartitionView, offset: int) -> Record | None:
+    """The committed record at this offset; None: there is none, or not any more."""
+    try:
+        records, _ = await _read(cluster, view, offset, 1)
+    except OffsetOutOfRange:
+        return None
+    return records[0] if records and records[0].offset == offset else None
+
+
+async def _read(
+    cluster: ClusterClient, view: PartitionView, offset: int, bytes_max: int
+) -> tuple[list[Record], int]:
+    """Committed records from this offset on, and where to go on. Unlike a consumer, this raises if the
+    brokers are away."""
+    frames, aborted = await OffsetFinder(cluster).read_at(view, offset, bytes_max)
+    records: list[Record] = []
+    end = offset
+    for frame, at in iter_frames(frames):
+        if frame.kind != FrameKind.BATCH:
+            continue
+        batch = frames[at + FRAME_HEADER_BYTES : at + frame.length]
+        header = BatchHeader.parse(batch)
+        end = max(end, header.next_offset)
+        is_aborted = header.attributes & TRANSACTIONAL and any(
+            producer == header.producer_id and first <= header.base_offset < marker
+            for producer, first, marker in aborted
+        )
+        if not (header.is_control or is_aborted):
+            records += [each for each in decode_batch(batch, view.topic, view.index) if each.offset >= offset]
+    return records, end
+
+
+class QueuePartition:
+    """A queue in one partition, from outside.
+
+    Args:
+        cluster: the client.
+        view: the partition.
+        group: of the queue.
+    """
+
+    def __init__(self, cluster: ClusterClient, view: PartitionView, group: str) -> None:
+        self.view: Final = view
+        self._cluster = cluster
+        self._group = group
+
+    async def rows(self, offsets: Sequence[int]) -> dict[int, TaskRow]:
+        """What the leader knows of these tasks; nothing if there is no such queue."""
+        return {row.offset: row for row in (await self._ask(offsets)).tasks}
+
+    async def _ask(self, offsets: Sequence[int]) -> DescribeQueuesResponse:
+        view = self.view
+        request = DescribeQueuesRequest([view.topic_id], [self._group], [(view.index, at) for at in offsets])
+        while True:
+            answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
+            if answer.queues:
+                return answer
+            asked = view.leader, view.term
+            # A broker that does not lead knows no queue either. It refuses this, and names the leader.
+            await OffsetFinder(self._cluster).find(view, OFFSET_LATEST)
+            if (view.leader, view.term) == asked:
+                return (await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S))[0]
+
+    async def pages(self, start: int = 0) -> AsyncGenerator[Page]:
+        """The tasks from this offset on that are committed now, in their order."""
+        finder = OffsetFinder(self._cluster)
+        first, end = (
+            await finder.find(self.view, OFFSET_EARLIEST),
+            await finder.find(self.view, OFFSET_LATEST),
+        )
+        offset = max(start, first, *(row.start for row in (await self._ask([0])).queues))
+        while offset < end:
+            try:
+                records, next_offset = await _read(self._cluster, self.view, offset, _READ_BYTES)
+            except OffsetOutOfRange:  # retention was faster
+                records, next_offset = [], await finder.find(self.view, OFFSET_EARLIEST)
+            if next_offset <= offset:
+                return
+            next_offset = min(next_offset, end)
+            records = [each for each in records if each.offset < end]
+            for at in range(0, max(len(records), 1), PAGE_RECORDS):
+                some, later = records[at : at + PAGE_RECORDS], at + PAGE_RECORDS
+                until = records[later].offset if later < len(records) else next_offset
+                no_records = Runs([(offset, until)]).without(Runs.of(each.offset for each in some))
+                yield Page(await self.unfinished(some), no_records)
+                offset = until
+
+    async def unfinished(self, records: Sequence[Record]) -> list[tuple[Record, TaskRow | None]]:
+        """Those of these tasks that are not finished."""
+        rows = await self.rows([each.offset for each in records]) if records else {}
+        found = ((each, rows.get(each.offset)) for each in records)
+        return [(record, row) for record, row in found if row is None or row.state != FINISHED]

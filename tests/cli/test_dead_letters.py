@@ -1,0 +1,59 @@
+"""``raftlog dead-letters`` against three real brokers."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from typer.testing import CliRunner
+
+from raftlog.cli.main import app
+from raftlog.cli.session import Session
+from raftlog.client.log import Log
+from raftlog.state.metadata import MetadataState
+from raftlog.testing.local_cluster import LocalCluster
+from tests.cli.test_queues import ok
+
+
+@pytest.mark.slow
+def test_letters_of_any_bytes_are_listed_shown_retried_and_removed(run, cluster):
+    with Log(cluster.bootstrap) as log, log.producer() as producer:
+        log.create_topic("clips")
+        log.create_topic("failed")
+        for value in (b"\xff\x1b[2J[red]", b"two\nlines" * 100, None):
+            producer.send("failed", value, headers=[("dead.error", b"no\ndisk"), ("none", None)])
+
+    def letters(command, *more, **options):
+        return run("dead-letters", command, "clips", "--from", "failed", *more, **options)
+
+    listed = ok(letters("list"))
+    assert len(listed.splitlines()) == 4
+    assert "[red]" in listed
+    assert "\x1b" not in listed + ok(letters("show", "0:0"))
+    assert ok(letters("show", "0:1")).count("lines") == 100
+    assert json.loads(ok(letters("show", "0:0", "--json")))["value"] == {"base64": "/xtbMkpbcmVkXQ=="}
+    first = letters("list", "--limit", "2", "--quiet")
+    assert (first.stdout.split(), "--after 0:1" in first.stderr) == (["0:0", "0:1"], True)
+
+    assert letters("retry").exit_code == letters("remove", "0:0", "--all").exit_code == 2
+    assert "dead letter 0:0 is task 0-0-" in ok(letters("retry", "0:0"))
+    partly = letters("remove", "0:0", "0:1", "--json")
+    assert partly.exit_code == 1
+    assert [each["refusal"] is None for each in json.loads(partly.stdout)] == [False, True]
+    assert letters("remove", "--all", input="n\n").exit_code == 1
+    assert [each["id"] for each in json.loads(ok(letters("list", "--json")))] == ["0:2"]
+    assert letters("show", "0:0").exit_code == 1
+
+
+@pytest.mark.slow
+def test_a_cluster_without_queues_revives_letters_too(monkeypatch):
+    monkeypatch.setattr(MetadataState, "level_max", 5)
+    with LocalCluster(brokers=1) as cluster, Log(cluster.bootstrap) as log:
+        log.create_topic("orders")
+        log.create_topic("orders.dead")
+        with log.producer() as producer:
+            producer.send("orders.dead", b"a")
+        session = Session(lambda _: Log(cluster.bootstrap), start=None, shutdown=None, plan=None)
+        for count in (1, 0):
+            assert f"{count} dead" in ok(CliRunner().invoke(app, ["queues", "revive", "orders"], obj=session))
+        assert log.describe_group("orders.revive")
