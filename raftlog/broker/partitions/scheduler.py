@@ -19,6 +19,7 @@ from raftlog.record.batch import TIMESTAMP_TYPE, BatchHeader, stamped, with_max_
 from raftlog.record.codec import BatchBuilder
 from raftlog.record.frame import BATCH
 from raftlog.record.schedule import NAME_HEADER, SCHEDULE_BYTES_MAX, TIME_HEADER, Schedule
+from raftlog.record.task_records import DUE_HEADER, ID_HEADER
 from raftlog.state.schedules import AnnounceOccurrence, ScheduleState
 
 logger = logging.getLogger("raftlog.broker")
@@ -27,7 +28,7 @@ NAME_CHARS_MAX: Final = 200
 CORRECTION_MS: Final = 3 * 3_600_000
 """A clock that is set back by less waits until it has caught up, so that nothing is put twice. One that is
 set back by more is taken to have been wrong, as by Debian's cron: schedules go on from the new time."""
-_OWN_HEADERS: Final = frozenset({NAME_HEADER, TIME_HEADER, "task.due", "task.id"})
+_OWN_HEADERS: Final = frozenset({NAME_HEADER, TIME_HEADER, DUE_HEADER, ID_HEADER})
 """What cannot be the same for all tasks of a schedule."""
 _LOOK_MS: Final = 5_000
 """How often the wall clock is read at least, because it may be set."""
