@@ -32,6 +32,7 @@ _PACKAGES = (
     "aiokafka",
     "nats-py",
     "confluent-kafka",
+    "celery",
 )
 
 _WIDTH_MIN = 110
@@ -76,7 +77,12 @@ def machine() -> dict[str, Any]:
 
 def nats_server() -> str | None:
     """The path of NATS's server: the one that ``make bench`` builds, or another on the path."""
-    return shutil.which("nats-server", path=Path(sys.executable).parent) or shutil.which("nats-server")
+    return find_program("nats-server")
+
+
+def find_program(name: str) -> str | None:
+    """The path of a program that is beside this Python, or on the path."""
+    return shutil.which(name, path=Path(sys.executable).parent) or shutil.which(name)
 
 
 def arguments(description: str, name: str) -> argparse.ArgumentParser:

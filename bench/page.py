@@ -308,9 +308,16 @@ def queues_table(_results: Results) -> str:
     found = script("queues")
     if found is None:
         return "Not measured."
-    keys = ("start_p50_ms", "start_p99_ms", "put_per_s", "done_per_s")
+    titles = {
+        "start_p50_ms": "from `put` to the start, p50 ms",
+        "start_p99_ms": "p99 ms",
+        "put_per_s": "put/s",
+        "done_per_s": f"done/s by {found['options'][1]}",
+        "results_per_s": "with results",
+    }
+    keys = [key for key in titles if all(key in one for one in found["queues"].values())]
     rows = [[name, *(number(one[key]) for key in keys)] for name, one in found["queues"].items()]
-    columns = ["", "from `put` to the start, p50 ms", "p99 ms", "put/s", f"done/s by {found['options'][1]}"]
+    columns = ["", *(titles[key] for key in keys)]
     one = found["queues"].get("raftlog", {})
     if "after_kill_s" not in one:
         return markdown(columns, rows)

@@ -1,7 +1,8 @@
 """Queues of tasks: raftlog, NATS JetStream, and Celery with Redis.
 
 Each has workers in processes of their own. For each task, a worker writes eight bytes to a file: how long ago
-the task was put. So what is counted are tasks that have begun, and each program does the same for one.
+the task was put. So what is counted are tasks that have begun, and each program does the same for one. Tasks
+with results count when these can be read: in ``tasks.results``, in a bucket of NATS, or in Redis.
 
 With ``--full``, raftlog's queue then goes on with a million finished tasks and 10,000 delayed ones, to see
 whether they cost anything; and a worker is killed, to see how soon another one has its task.
@@ -16,7 +17,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import shutil
 import signal
 import struct
 import subprocess
@@ -27,13 +27,16 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import nats_tasks
 import uvloop
 from _ray import new_topic, own_cluster, wait_until
-from _report import arguments, console, machine, percentile, show, write
+from _report import arguments, console, find_program, machine, percentile, show, write
 from contenders.base import System, Unavailable, free_ports, listens
 from contenders.on_nats import NatsServers, connected, run
+
+from raftlog.errors import UnknownTopic
 
 if TYPE_CHECKING:
     from raftlog.client.log import Log
@@ -50,6 +53,9 @@ CALM_SHARE: Final = 0.8
 CALM_WAIT_S: Final = 20.0
 FETCH: Final = 100
 PENDING: Final = 1000
+RESULT: Final = b"r" * VALUE_BYTES
+COUNT_S: Final = 0.02
+"""So often the servers are asked how many results they have, once all tasks have begun."""
 
 SLOWER: Final = 10
 """Celery gets fewer tasks by this factor, or would take minutes to put them."""
@@ -64,9 +70,22 @@ Put = Callable[[Sequence[bytes]], None]
 Starts = Callable[[int, Path], AbstractContextManager[Any]]
 
 
-def task() -> bytes:
+class Queue(NamedTuple):
+    """One of those that are measured, while it runs."""
+
+    put: Put
+    start: Starts
+    count_results: Callable[[], int]
+
+
+def task(*, has_result: bool = False) -> bytes:
     """A task that knows when it was made. The clock is the same in all processes of a machine."""
-    return struct.pack(SECONDS, time.monotonic()) + bytes(VALUE_BYTES - struct.calcsize(SECONDS))
+    return struct.pack(SECONDS, time.monotonic()).ljust(VALUE_BYTES - 1, b"\0") + bytes([has_result])
+
+
+def wants_result(value: bytes) -> bool:
+    """Whether a worker has to store one for this task."""
+    return bool(value[-1])
 
 
 def begin(value: bytes, file: int) -> None:
@@ -122,17 +141,19 @@ def take_from_raftlog(log: Log, path: Path) -> None:
         for each in queue:
             with each:
                 begin(each.value, file)
+                if wants_result(each.value):
+                    each.result = RESULT
 
 
 @contextmanager
-def raftlog_queue() -> Iterator[tuple[Put, Starts]]:
+def raftlog_queue() -> Iterator[Queue]:
     """See :func:`raftlog_cluster`."""
-    with raftlog_cluster() as (_, put, workers):
-        yield put, workers
+    with raftlog_cluster() as (_, queue):
+        yield queue
 
 
 @contextmanager
-def raftlog_cluster() -> Iterator[tuple[Log, Put, Starts]]:
+def raftlog_cluster() -> Iterator[tuple[Log, Queue]]:
     """Three brokers; each task is synced on two of them before ``put`` returns."""
     import ray
 
@@ -147,6 +168,12 @@ def raftlog_cluster() -> Iterator[tuple[Log, Put, Starts]]:
             for each in running:
                 ray.cancel(each, force=True)
 
+    def count_results() -> int:
+        try:
+            return sum(each.records for each in log.describe_topic(f"{QUEUE}.results").partitions)
+        except UnknownTopic:  # it comes with the first one
+            return 0
+
     with own_cluster() as log:
         new_topic(log, QUEUE, PARTITIONS)
         with log.queue(QUEUE) as queue:
@@ -157,7 +184,7 @@ def raftlog_cluster() -> Iterator[tuple[Log, Put, Starts]]:
                 else:
                     queue.put_many(values)
 
-            yield log, put, workers
+            yield log, Queue(put, workers, count_results)
 
 
 # -- NATS ----------------------------------------------------------------------------------------------------
@@ -167,22 +194,29 @@ async def take_from_nats(system: NatsServers, path: Path) -> None:
     """A worker."""
     file = opened(path)
     async with connected(system) as (_, jetstream):
-        subscription = await jetstream.pull_subscribe(QUEUE, durable="workers", stream=QUEUE)
+        subscription = await nats_tasks.subscribe(jetstream)
         wait_for_others(path)
         while True:
             try:
                 messages = await subscription.fetch(FETCH, timeout=WAIT_S)
             except TimeoutError:
                 continue
+            storing = []
             for message in messages:
                 begin(message.data, file)
+                if wants_result(message.data):
+                    subject = nats_tasks.result_subject(message.metadata.sequence.stream)
+                    storing.append((message, await jetstream.publish_async(subject, RESULT)))
+                else:
+                    await message.ack()
+            for message, stored in storing:
+                await stored
                 await message.ack()
 
 
 @contextmanager
-def nats_queue(sync: str | None = "always") -> Iterator[tuple[Put, Starts]]:
-    """Three servers that sync each task before they acknowledge it."""
-    system = NatsServers(sync)
+def nats_queue() -> Iterator[Queue]:
+    """A work queue on three servers that sync each task before they acknowledge it."""
 
     @contextmanager
     def workers(count: int, path: Path) -> Iterator[None]:
@@ -191,22 +225,24 @@ def nats_queue(sync: str | None = "always") -> Iterator[tuple[Put, Starts]]:
             yield
 
     with ExitStack() as stack:
-        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftlog-bench-"))
-        stack.callback(system.stop)
-        system.start(Path(directory) / "nats")
+        system = stack.enter_context(nats_tasks.work_queue())
         runner = stack.enter_context(asyncio.Runner(loop_factory=uvloop.new_event_loop))
         connection = connected(system)
         _, jetstream = runner.run(connection.__aenter__())
         stack.callback(lambda: runner.run(connection.__aexit__(None, None, None)))
-        stream = {"subjects": [QUEUE], "num_replicas": 3, "storage": "file", "retention": "workqueue"}
-        runner.run(jetstream.add_stream(name=QUEUE, **stream))
 
         async def put(values: Sequence[bytes]) -> None:
             for start in range(0, len(values), PENDING):
-                sent = [await jetstream.publish_async(QUEUE, each) for each in values[start:][:PENDING]]
-                await asyncio.gather(*sent)
+                some = values[start : start + PENDING]
+                await asyncio.gather(
+                    *[await jetstream.publish_async(nats_tasks.TASKS, each) for each in some]
+                )
 
-        yield lambda values: runner.run(put(values)), workers
+        yield Queue(
+            lambda values: runner.run(put(values)),
+            workers,
+            lambda: runner.run(nats_tasks.count_results(jetstream)),
+        )
 
 
 # -- Celery --------------------------------------------------------------------------------------------------
@@ -226,7 +262,7 @@ class Redis(System):
         self.url = ""
 
     def start(self, directory: Path) -> None:
-        program = shutil.which("redis-server")
+        program = find_program("redis-server")
         if program is None or find_spec("celery") is None or find_spec("redis") is None:
             raise Unavailable(
                 "no Celery with Redis: pip install 'celery[redis]', and redis-server on the PATH"
@@ -239,11 +275,16 @@ class Redis(System):
         self.wait_until(lambda: listens(port), "it accepts connections")
 
 
+def results_url(url: str) -> str:
+    """Another database of the same server, so that its keys can be counted."""
+    return f"{url.removesuffix('/0')}/1"
+
+
 def celery_app(url: str, path: Path) -> Any:
     """Tasks are acknowledged when they are done, and given to workers one at a time, as for long ones."""
     import celery
 
-    app = celery.Celery("bench", broker=url)
+    app = celery.Celery("bench", broker=url, backend=results_url(url))
     app.conf.update(task_acks_late=True, task_ignore_result=True, broker_connection_retry_on_startup=True)
     files: dict[int, int] = {}
 
@@ -254,11 +295,16 @@ def celery_app(url: str, path: Path) -> Any:
             files[pid] = opened(path)
         begin(bytes.fromhex(value), files[pid])
 
+    @app.task(name="answer", shared=False, ignore_result=False)
+    def answer(value: str) -> str:
+        handle(value)
+        return RESULT.decode()
+
     return app
 
 
 @contextmanager
-def celery_queue(sync: str) -> Iterator[tuple[Put, Starts]]:
+def celery_queue(sync: str) -> Iterator[Queue]:
     """One server of Redis."""
     system = Redis(sync)
 
@@ -268,13 +314,13 @@ def celery_queue(sync: str) -> Iterator[tuple[Put, Starts]]:
     with tempfile.TemporaryDirectory(prefix="raftlog-bench-") as directory:
         try:
             system.start(Path(directory) / "redis")
-            handle = celery_app(system.url, Path(os.devnull)).tasks["begin"]
+            app = celery_app(system.url, Path(os.devnull))
 
             def put(values: Sequence[bytes]) -> None:
                 for value in values:
-                    handle.delay(value.hex())
+                    app.tasks["answer" if wants_result(value) else "begin"].delay(value.hex())
 
-            yield put, workers
+            yield Queue(put, workers, app.backend.client.dbsize)
         finally:
             system.stop()
 
@@ -300,9 +346,7 @@ def _spawned(kind: str, count: int, path: Path, words: Sequence[str]) -> Iterato
 def work(kind: str, path: Path, words: Sequence[str]) -> None:
     """A worker's process."""
     if kind == "nats":
-        system = NatsServers()
-        system.urls = list(words)
-        run(take_from_nats(system, path))
+        run(take_from_nats(nats_tasks.client_of(list(words)), path))
     else:
         url, count = words
         celery_app(url, path).worker_main(["worker", "-c", count, "--without-gossip", "--without-mingle"])
@@ -343,13 +387,26 @@ def time_work(put: Put, start: Starts, path: Path, tasks: int, workers: int) -> 
     return _shown({"put_per_s": tasks / put_s, "done_per_s": rate})
 
 
-def measure(queue: AbstractContextManager[tuple[Put, Starts]], tasks: int, workers: int, waits: int) -> Any:
+def time_results(queue: Queue, path: Path, tasks: int, workers: int) -> dict[str, float]:
+    """How many results a second are stored if many tasks wait."""
+    queue.put([task(has_result=True) for _ in range(tasks)])
+    with queue.start(workers, path):
+        wait_until(lambda: begun(path) >= tasks // 5, "a fifth has begun", WAIT_S, 0.001)
+        first, began = begun(path), time.monotonic()
+        wait_until(lambda: begun(path) >= tasks, "all have begun", WAIT_S, 0.001)
+        wait_until(lambda: queue.count_results() >= tasks, "all results are stored", WAIT_S, COUNT_S)
+        rate = (tasks - first) / (time.monotonic() - began)
+    return _shown({"results_per_s": rate})
+
+
+def measure(running: AbstractContextManager[Queue], tasks: int, workers: int, waits: int) -> Any:
     """How soon one task after another begins, and then how many a second do if many wait."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftlog-bench-")))
-        put, start = stack.enter_context(queue)
-        starts = time_starts(put, start, directory / "single", waits)
-        return starts | time_work(put, start, directory / "many", tasks, workers)
+        put, start, _ = queue = stack.enter_context(running)
+        found = time_starts(put, start, directory / "single", waits)
+        found |= time_work(put, start, directory / "many", tasks, workers)
+        return found | time_results(queue, directory / "results", tasks, workers)
 
 
 # -- raftlog alone -------------------------------------------------------------------------------------------
@@ -395,8 +452,10 @@ def measure_full(tasks: int, workers: int, waits: int) -> Any:
     """What :func:`measure` does, on a new queue and after a million tasks; then kill workers."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftlog-bench-")))
-        log, put, start = stack.enter_context(raftlog_cluster())
+        log, running = stack.enter_context(raftlog_cluster())
+        put, start, _ = running
         found = time_starts(put, start, directory / "single", waits)
+        found |= time_results(running, directory / "results", tasks, workers)
         rates = [
             time_work(put, start, directory / f"many-{number}", count, workers)
             for number, count in enumerate((tasks, max(FINISHED - 2 * tasks, tasks), tasks))
@@ -415,7 +474,7 @@ def measure_full(tasks: int, workers: int, waits: int) -> Any:
         )
 
 
-QUEUES: Final[dict[str, Callable[[], AbstractContextManager[tuple[Put, Starts]]]]] = {
+QUEUES: Final[dict[str, Callable[[], AbstractContextManager[Queue]]]] = {
     "raftlog": raftlog_queue,
     "nats, synced": nats_queue,
     "celery, redis synced": lambda: celery_queue("always"),
@@ -459,10 +518,12 @@ def main() -> int:
             f"{one['start_p99_ms']:.2f}",
             f"{one['put_per_s']:,.0f}",
             f"{one['done_per_s']:,.0f}",
+            f"{one['results_per_s']:,.0f}" if "results_per_s" in one else "",
         ]
         for name, one in sorted(found.items(), key=lambda each: list(QUEUES).index(each[0]))
     ]
-    columns = ("queue", "put to start, p50 ms", "p99 ms", "put/s", f"done/s by {options.workers} workers")
+    done = f"done/s by {options.workers} workers"
+    columns = ("queue", "put to start, p50 ms", "p99 ms", "put/s", done, "with results")
     show("Queues of tasks", columns, rows)
     return 0
 
