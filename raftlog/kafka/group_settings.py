@@ -1,4 +1,4 @@
-"""The settings of share groups, which belong to the group and not to its members (KIP-932)."""
+"""The settings of share groups, which belong to the group and not to its members (KIP-932, KIP-1240)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from datetime import timedelta
 from typing import Final, NamedTuple
 
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, NeedsUpgrade
 from raftlog.security.users import Client
 
 EARLIEST, LATEST, BY_DURATION = "earliest", "latest", "by_duration:"
@@ -16,6 +16,12 @@ _ISOLATION: Final = "share.isolation.level"
 _LOCK: Final = "share.record.lock.duration.ms"
 _SESSION: Final = "share.session.timeout.ms"
 _HEARTBEAT: Final = "share.heartbeat.interval.ms"
+_ATTEMPTS: Final = "share.delivery.count.limit"
+_LOCKS: Final = "share.partition.max.record.locks"
+_RENEWS: Final = "share.renew.acknowledge.enable"
+_LEVELS: Final = dict.fromkeys((_ATTEMPTS, _LOCKS, _RENEWS), 7)
+"""Below these feature levels some brokers would ignore them."""
+LOCKS_MAX: Final = 4_000
 _DEAD_LETTERS: Final = "errors.deadletterqueue.topic.name"
 _COPIES_DEAD: Final = "errors.deadletterqueue.copy.record.enable"
 _DEAD_LETTERS_BEGIN: Final = "dlq."
@@ -23,6 +29,7 @@ _SET_BY: Final = {name: f"{name}.set.by" for name in (_DEAD_LETTERS, _COPIES_DEA
 """Under these names the metadata have who has given those settings: "HOST PRINCIPAL". No client sees them."""
 VALUE_CHARS_MAX: Final = 249
 _BOOLEANS: Final = "false", "true"
+_SWITCHES: Final = {_RENEWS: "true", _COPIES_DEAD: "false"}
 _COMMITTED: Final = "read_committed"
 _DURATION: Final = re.compile(
     r"P(?:(?P<days>\d+)D)?(?:T(?:(?P<hours>\d+)H)?(?:(?P<minutes>\d+)M)?(?:(?P<seconds>\d+(?:\.\d+)?)S)?)?",
@@ -40,14 +47,16 @@ _RANGES: Final = {
     _LOCK: _Range(30_000, 15_000, 60_000),
     _SESSION: _Range(45_000, 45_000, 60_000),
     _HEARTBEAT: _Range(5_000, 5_000, 15_000),
+    _ATTEMPTS: _Range(5, 2, 10),
+    _LOCKS: _Range(2_000, 100, LOCKS_MAX),
 }
-"""Milliseconds, as Kafka's brokers limit them by default."""
+"""As Kafka's brokers limit them by default."""
 DEFAULTS: Final[Mapping[str, str]] = {
     _OFFSET_RESET: LATEST,
     _ISOLATION: _COMMITTED,
     **{name: str(each.default) for name, each in _RANGES.items()},
     _DEAD_LETTERS: "",
-    _COPIES_DEAD: "false",
+    **_SWITCHES,
 }
 MEANINGS: Final[Mapping[str, str]] = {
     _OFFSET_RESET: "Where the group begins in a partition: earliest, latest, or by_duration:PnDTnHnMn.nS, so "
@@ -56,6 +65,9 @@ MEANINGS: Final[Mapping[str, str]] = {
     _LOCK: "How long a member has a record before others may get it.",
     _SESSION: "A member that was not heard for so long has left.",
     _HEARTBEAT: "How often members say that they are there.",
+    _ATTEMPTS: "A record that was given out so often is not given out again.",
+    _LOCKS: "So many records of a partition the members may have at the same time.",
+    _RENEWS: "Whether members may renew the locks of their records.",
     _DEAD_LETTERS: "The topic of dead letters, for records that are rejected or given out for the last time.",
     _COPIES_DEAD: "Whether dead letters have the key, value and headers of their records.",
 }
@@ -72,6 +84,9 @@ class GroupSettings:
         lock_ms: how long a member has a record.
         session_ms: how long it may be silent.
         heartbeat_ms: how often it should be heard.
+        attempts_max: how often a record is given out.
+        locks_max: how many records of a partition the members may have.
+        renews: whether they may renew locks.
         offset_reset: where the group begins: EARLIEST, LATEST, or BY_DURATION with a duration.
         dead_letters: the topic of dead letters; empty: there are none.
         copies_dead: whether these have the record.
@@ -79,11 +94,14 @@ class GroupSettings:
     """
 
     __slots__ = (
+        "attempts_max",
         "copies_dead",
         "dead_letters",
         "heartbeat_ms",
         "lock_ms",
+        "locks_max",
         "offset_reset",
+        "renews",
         "session_ms",
         "setters",
     )
@@ -93,6 +111,9 @@ class GroupSettings:
         self.lock_ms: Final = int(values[_LOCK])
         self.session_ms: Final = int(values[_SESSION])
         self.heartbeat_ms: Final = int(values[_HEARTBEAT])
+        self.attempts_max: Final = int(values[_ATTEMPTS])
+        self.locks_max: Final = int(values[_LOCKS])
+        self.renews: Final = values[_RENEWS] == "true"
         self.offset_reset: Final = values[_OFFSET_RESET]
         self.dead_letters: Final = values[_DEAD_LETTERS]
         self.copies_dead: Final = values[_COPIES_DEAD] == "true"
@@ -132,7 +153,7 @@ def check_setting(name: str, value: str) -> None:
     elif name == _DEAD_LETTERS:
         if value and not value.startswith(_DEAD_LETTERS_BEGIN):
             raise ConfigError(f"{name} begins with {_DEAD_LETTERS_BEGIN!r}, not {value!r}")
-    elif name == _COPIES_DEAD:
+    elif name in _SWITCHES:
         if value not in _BOOLEANS:
             raise ConfigError(f"{name} is true or false, not {value!r}")
     elif name != _ISOLATION:
@@ -141,10 +162,19 @@ def check_setting(name: str, value: str) -> None:
         raise ConfigError(f"{name} is {_COMMITTED}, not {value!r}: records that may be aborted are no tasks")
 
 
+def check_levels(changes: Mapping[str, str | None], level: int) -> None:
+    """Raise NeedsUpgrade if one of these settings cannot be given at this feature level."""
+    for name, value in changes.items():
+        needed = _LEVELS.get(name, 0)
+        if value not in (None, DEFAULTS[name]) and level < needed:
+            message = f"{name} needs feature level {needed}; the cluster runs at {level}"
+            raise NeedsUpgrade(message, level=level, needed=needed)
+
+
 def setting_rows(given: Mapping[str, str]) -> Iterator[tuple[str, str, str, str]]:
     """(name, value, default, kind) of each setting."""
     for name, default in DEFAULTS.items():
-        kind = "int" if name in _RANGES else "boolean" if name == _COPIES_DEAD else "string"
+        kind = "int" if name in _RANGES else "boolean" if name in _SWITCHES else "string"
         yield name, given.get(name, default), default, kind
 
 

@@ -17,7 +17,14 @@ from raftlog.errors import ConfigError, ProtocolError, RaftlogError
 from raftlog.kafka.controller import CHANGE_TIMEOUT_S, apply_command, change_metadata
 from raftlog.kafka.encoding import I16, I32, NO_TAGS, length, text
 from raftlog.kafka.entities import response_to
-from raftlog.kafka.group_settings import DEFAULTS, MEANINGS, check_setting, note_setter, setting_rows
+from raftlog.kafka.group_settings import (
+    DEFAULTS,
+    MEANINGS,
+    check_levels,
+    check_setting,
+    note_setter,
+    setting_rows,
+)
 from raftlog.kafka.items import Row, failure, serve_each
 from raftlog.kafka.session import Session
 from raftlog.kafka.setting_texts import WITHOUT_LIMIT, setting_texts
@@ -271,6 +278,7 @@ async def _alter(
         if resource.resource_type == GROUP:
             _check_group(name)
             changed_group = _group_changes(resource.configs, replace=replace)
+            check_levels(changed_group, session.feature_level)
             if changed_group and not request.validate_only:
                 _check_room(session, name, changed_group)
                 setter = None if session.access.is_free(session.client) else session.client

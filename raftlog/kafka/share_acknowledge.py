@@ -168,6 +168,8 @@ async def acknowledge(session: Session, share: ShareSession, request: Any) -> Ou
     for place, batches in named.items():
         try:
             acknowledged = Acknowledgements(batches, renews=renews)
+            if acknowledged.renewed and not settings.renews:
+                raise refusal("invalid_record_state", "the group's share.renew.acknowledge.enable is false")
             if settings.dead_letters and acknowledged.rejected:
                 await _write_letters_of_rejected(session, share, place, acknowledged)
             waiting[place] = _settle(session, share, place, acknowledged, settings.lock_ms)

@@ -2,7 +2,7 @@
 
 The answer has whole batches, and says which of their offsets the member has *acquired*, and how often these
 were given to somebody. With ``share.acquire.mode=batch_optimized`` it gets whole batches, too, and so perhaps
-more records than it asks for.
+more records than it asks for, unless that is more than its part (``share_parts.py``).
 
 A request waits until there are records, the client's time is up, or another request comes behind it. It may
 also carry acknowledgements, which count before the member gets new records.
@@ -40,6 +40,7 @@ from raftlog.kafka.share_acknowledge import (
     leading_error,
     session_error,
 )
+from raftlog.kafka.share_parts import MemberPart
 from raftlog.kafka.share_sessions import (
     CLOSE_EPOCH,
     OPEN_EPOCH,
@@ -54,10 +55,6 @@ from raftlog.record.frame import Buffer
 from raftlog.security.client_quotas import FETCHED
 from raftlog.state.queues import OpenQueue
 
-ATTEMPTS_MAX: Final = 5
-"""A record that was given to somebody so often is not given out again, as in Kafka."""
-LOCKS_MAX: Final = 2_000
-"""So many records of a partition the members of a group may have at the same time, as in Kafka."""
 _ERROR_PAUSE_S: Final = 0.1
 """A request that waits although some partitions have errors looks again after this time."""
 _RECORD_LIMIT: Final = 1
@@ -204,11 +201,20 @@ class _Taking:
             sizes = [await queue.measure() for _, _, queue in found]
             if sum(sizes) < self._bytes_min:
                 return rows
+        parts: dict[bytes, MemberPart] = {}
         for place, replica, queue in found:
             if self._records_left <= 0 or self._bytes_left <= 0:
                 break
+            topic_id = place[0]
+            if topic_id not in parts:
+                parts[topic_id] = await MemberPart.find(
+                    self._share.member_id,
+                    self._share.queue(topic_id, self._session.client_id),
+                    [each for (of_topic, _), _, each in found if of_topic == topic_id],
+                    self._records_left,
+                )
             try:
-                row = await self._acquire(replica, queue)
+                row = await self._acquire(replica, queue, parts[topic_id])
             except RaftlogError as error:
                 row = _Row(_reading_error(error))
             if row is None:
@@ -261,19 +267,24 @@ class _Taking:
                 return found.offset
         return machine.next_offset
 
-    async def _acquire(self, replica: PartitionReplica, queue: Deliveries) -> _Row | None:
-        room = min(self._records_left, LOCKS_MAX - queue.counted)
-        if room <= 0:
+    async def _acquire(self, replica: PartitionReplica, queue: Deliveries, part: MemberPart) -> _Row | None:
+        member_id, settings = self._share.member_id, self._settings
+        room = part.room(queue, self._records_left, settings.locks_max)
+        if room.wanted <= 0:
             return None
-        member_id, lock_ms = self._share.member_id, self._settings.lock_ms
         writer = dead_letter_writer(self._session, self._share.group_id, replica, queue)
-        terms = Terms(ATTEMPTS_MAX, self._fills, exceeds=self._is_empty, write_dead_letters=writer)
-        given = await queue.give(member_id, room, self._bytes_left, lock_ms, terms)
+        terms = Terms(settings.attempts_max, self._fills, exceeds=self._is_empty, write_dead_letters=writer)
+        given = await queue.give(member_id, room.wanted, self._bytes_left, settings.lock_ms, terms)
         if given is None:
             return None
         if self._share.is_over:  # the member has gone meanwhile
             queue.take_back(member_id, given.tasks)
             return None
+        if given.tasks.size > room.most:  # the rest of the last batch is for others
+            kept = given.tasks.first(room.most)
+            queue.take_back(member_id, given.tasks.without(kept))
+            given = given._replace(tasks=kept)
+        part.left -= given.tasks.size
         self._is_empty = False
         records = list(batches_in(given.frames))
         size = sum(map(len, records))

@@ -12,11 +12,14 @@ import pytest
 
 from raftlog.broker.partitions.deliveries import Deliveries
 from raftlog.config import BrokerConfig
-from raftlog.errors import DamagedData
+from raftlog.errors import ConfigError, DamagedData
 from raftlog.kafka import share_fetch
+from raftlog.kafka.group_settings import check_setting
+from raftlog.state.metadata import MetadataState
 from simulator.sim_cluster import broker_name
 from tests.broker.broker_kit import World, batch
 from tests.broker.partitions.queue_kit import Worker, describe, put
+from tests.client.queue.queue_world import QueueWorld
 from tests.kafka.share_kit import ACCEPT, GAP, REJECT, RELEASE, RENEW, Member, read, set_group
 
 
@@ -28,7 +31,7 @@ def world() -> Iterator[World]:
 
 
 def test_members_get_whole_batches_unless_they_limit_the_records(world: World) -> None:
-    put(world, world.leader(), 12, size=4)
+    put(world, world.leader(), 24, size=4)
     ann, bob = Member(world), Member(world)
     assert ann.fetch(records=2).acquired == [(0, 3, 1)]
     assert bob.fetch(records=3, share_acquire_mode=1).acquired == [(4, 6, 1)]
@@ -200,6 +203,7 @@ def test_a_lock_lasts_as_long_as_the_group_says(world: World) -> None:
     world.loop.run_for(6)
     assert bob.fetch(wait_ms=0).acquired == [(1, 1, 2)]
     assert ann.acknowledge({(1, 1): [ACCEPT]}) == "invalid_record_state"
+    assert bob.acknowledge({(1, 1): [ACCEPT]}) == "none"
     world.loop.run_for(10)
     assert bob.fetch(wait_ms=0).acquired == [(0, 0, 2)]
 
@@ -222,13 +226,128 @@ def test_native_workers_and_members_share_a_queue(world: World) -> None:
     assert ann.fetch(records=2).acquired == [(2, 3, 1)]
     assert native.take(10).taken == [4, 5]
     assert native.settle(0, 1, 4, returned=[(5, 1, 0)]) == []
-    assert ann.fetch({(2, 3): [ACCEPT, RELEASE]}).acquired == [(3, 3, 2), (5, 5, 2)]
+    assert ann.fetch({(2, 3): [ACCEPT, RELEASE]}).acquired == [(3, 3, 2)]
     assert native.settle(3) == [3], "it is ann's"
-    assert ann.acknowledge({(3, 3): [ACCEPT], (5, 5): [RELEASE]}) == "none"
+    assert ann.fetch({(3, 3): [ACCEPT]}).acquired == [(5, 5, 2)]
+    assert ann.acknowledge({(5, 5): [RELEASE]}) == "none"
     again = native.take(10)
     assert (again.taken, again.failed) == ([5], {5: 2})
     assert native.settle(5) == []
     assert describe(world, world.leader())[0].start == 6
+
+
+def join(world: World, count: int) -> list[Member]:
+    """Members that the leader knows."""
+    members = [Member(world) for _ in range(count)]
+    for member in members:
+        assert member.fetch(wait_ms=0).acquired == []
+    return members
+
+
+def test_a_member_holds_no_more_than_its_part_however_often_it_asks(world: World) -> None:
+    ann, bob = join(world, 2)
+    native = Worker(world, world.leader(), "native")
+    assert native.take(wait_ms=0).taken == []
+    put(world, world.leader(), 30, size=30)
+    assert ann.fetch().acquired == [(0, 9, 1)]
+    assert ann.fetch(wait_ms=50).acquired == []
+    assert bob.fetch(records=1).acquired == [(10, 19, 1)], "nor with the rest of the batch"
+    assert native.take(2).taken == [20, 21]
+    assert ann.fetch({(0, 9): [ACCEPT]}).acquired == [(22, 28, 1)], "of the 20 that are left"
+
+
+def test_batches_stay_whole_while_there_is_plenty_for_all(world: World) -> None:
+    ann, bob = join(world, 2)
+    put(world, world.leader(), 400, size=40)
+    assert ann.fetch(records=50).acquired == [(0, 79, 1)]
+    assert bob.fetch(records=1).acquired == [(80, 119, 1)]
+
+
+def test_delayed_tasks_come_when_they_are_due_and_count_for_no_part_before() -> None:
+    with QueueWorld(1, config=BrokerConfig(kafka_port=9092)) as world:
+        ann, bob = join(world, 2)
+        put(world, 0, 4, size=4)
+        world.put(*[b"later"] * 4, delay=10.0)
+        assert ann.fetch().acquired == [(0, 1, 1)]
+        assert bob.fetch().acquired == [(2, 3, 1)]
+        assert ann.fetch({(0, 1): [ACCEPT]}, wait_ms=5_000).acquired == []
+        assert ann.fetch(wait_ms=10_000).acquired[0][0] == 4
+
+
+def test_the_part_of_a_member_is_one_of_all_partitions() -> None:
+    with World(1, partitions=4, config=BrokerConfig(kafka_port=9092)) as world:
+        partitions = [{"partition_index": each, "acknowledgement_batches": []} for each in range(4)]
+        topics = [{"topic_id": UUID(bytes=world.topic_id), "partitions": partitions}]
+        members = [Member(world) for _ in range(2)]
+
+        def count(member: Member) -> int:
+            answer = member.answer(member.begin_fetch(topics=topics, wait_ms=100))
+            return sum(len(row.acquired_records) for topic in answer.responses for row in topic.partitions)
+
+        assert [count(each) for each in members] == [0, 0]
+        for partition in range(4):
+            world.written(world.dial(0), batch(b"task"), partition)
+        assert [count(each) for each in members] == [2, 2]
+
+
+def test_members_divide_as_many_locks_as_the_group_says(world: World) -> None:
+    set_group(world, share_partition_max_record_locks="100")
+    ann, bob = join(world, 2)
+    put(world, world.leader(), 1_000, size=1_000)
+    assert ann.fetch().acquired == [(0, 49, 1)]
+    assert bob.fetch().acquired == [(50, 99, 1)]
+    cid = Member(world)
+    assert cid.fetch(wait_ms=50).acquired == []
+    assert ann.acknowledge({(0, 49): [ACCEPT]}) == "none"
+    assert cid.fetch().acquired == [(100, 133, 1)]
+
+
+def test_a_record_is_given_out_as_often_as_the_group_says(world: World) -> None:
+    put(world, world.leader(), 1)
+    ann = Member(world)
+    for delivery in range(1, 8):
+        if delivery in (2, 7):
+            set_group(world, share_delivery_count_limit="10" if delivery == 2 else "7")
+        assert ann.fetch(wait_ms=50).acquired == [(0, 0, delivery)]
+        assert ann.acknowledge({(0, 0): [RELEASE]}) == "none"
+    assert ann.fetch(wait_ms=50).acquired == []
+    assert describe(world, world.leader())[0].start == 1
+
+
+def test_a_group_may_forbid_renewals(world: World) -> None:
+    set_group(world, share_renew_acknowledge_enable="false")
+    put(world, world.leader(), 2)
+    ann = Member(world)
+    assert ann.fetch().acquired == [(0, 1, 1)]
+    assert ann.acknowledge({(0, 1): [ACCEPT, RENEW]}, renew=True) == "invalid_record_state"
+    assert describe(world, world.leader())[0].start == 0, "nothing of it counts"
+    assert ann.acknowledge({(0, 1): [ACCEPT]}) == "none"
+
+
+@pytest.mark.parametrize(
+    ("name", "allowed", "refused"),
+    [
+        ("share.delivery.count.limit", ["2", "10"], ["1", "11", "many"]),
+        ("share.partition.max.record.locks", ["100", "4000"], ["99", "4001"]),
+        ("share.renew.acknowledge.enable", ["false"], ["no"]),
+    ],
+)
+def test_values_of_the_settings_of_kafka_4_3(name: str, allowed: list[str], refused: list[str]) -> None:
+    for value in allowed:
+        check_setting(name, value)
+    for value in refused:
+        with pytest.raises(ConfigError, match=name):
+            check_setting(name, value)
+
+
+def test_settings_that_older_brokers_would_ignore_wait_for_the_upgrade(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(MetadataState, "level_max", 6)
+    with World(1, config=BrokerConfig(kafka_port=9092)) as world:
+        set_group(world, share_delivery_count_limit="5", share_record_lock_duration_ms="15000")
+        with pytest.raises(AssertionError, match="needs feature level 7"):
+            set_group(world, share_delivery_count_limit="3")
 
 
 def test_a_new_leader_gives_the_records_out_again(world: World) -> None:
