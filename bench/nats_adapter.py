@@ -21,13 +21,21 @@ from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResu
 T = TypeVar("T")
 
 _FETCH_S: Final = 5.0
+_connected: Final[list[NatsAdapter]] = []
+"""Those of this process. Serve closes none."""
 
 
 @contextmanager
 def with_nats() -> Iterator[TaskProcessorConfig]:
     """Three servers beside a Ray; each task and each result is synced before it is acknowledged."""
     with work_queue() as system, own_ray():
-        yield TaskProcessorConfig(queue_name=TASKS, adapter=NatsAdapter, adapter_config={"urls": system.urls})
+        try:
+            yield TaskProcessorConfig(
+                queue_name=TASKS, adapter=NatsAdapter, adapter_config={"urls": system.urls}
+            )
+        finally:
+            while _connected:  # they would try to connect again
+                _connected.pop().close()
 
 
 class NatsAdapter(TaskProcessorAdapter):
@@ -48,6 +56,11 @@ class NatsAdapter(TaskProcessorAdapter):
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
         _, self._jetstream = self._call(self._connection.enter_async_context(connected(self._system)))
         self._results = self._call(self._jetstream.key_value(RESULTS))
+        _connected.append(self)
+
+    def close(self) -> None:
+        """End the connection."""
+        self._call(self._connection.aclose())
 
     def register_task_handle(self, func: Callable[..., Any], name: str | None = None) -> None:
         self._handlers[name or func.__name__] = func

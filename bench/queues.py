@@ -389,12 +389,15 @@ def time_work(put: Put, start: Starts, path: Path, tasks: int, workers: int) -> 
 
 def time_results(queue: Queue, path: Path, tasks: int, workers: int) -> dict[str, float]:
     """How many results a second are stored if many tasks wait."""
+    queue.put([task(has_result=True)])
+    with queue.start(1, path.with_name("first")):  # where results go is made with the first one
+        wait_until(lambda: queue.count_results() > 0, "a result is stored", WAIT_S, COUNT_S)
     queue.put([task(has_result=True) for _ in range(tasks)])
     with queue.start(workers, path):
         wait_until(lambda: begun(path) >= tasks // 5, "a fifth has begun", WAIT_S, 0.001)
         first, began = begun(path), time.monotonic()
         wait_until(lambda: begun(path) >= tasks, "all have begun", WAIT_S, 0.001)
-        wait_until(lambda: queue.count_results() >= tasks, "all results are stored", WAIT_S, COUNT_S)
+        wait_until(lambda: queue.count_results() > tasks, "all results are stored", WAIT_S, COUNT_S)
         rate = (tasks - first) / (time.monotonic() - began)
     return _shown({"results_per_s": rate})
 
