@@ -167,6 +167,8 @@ def raftlog_cluster() -> Iterator[tuple[Log, Queue]]:
         finally:
             for each in running:
                 ray.cancel(each, force=True)
+        # Tasks that a dying worker gets would be given out one by one afterwards, as if they had killed it.
+        wait_until(lambda: not log.describe_queue(QUEUE).workers, "the workers are gone", WAIT_S, COUNT_S)
 
     def count_results() -> int:
         try:
