@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 
 import uvloop
 from _ray import own_ray
+from contenders.base import NotOffered
 from contenders.on_nats import connected
 from nats_tasks import RESULTS, TASKS, client_of, subscribe, work_queue
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
@@ -103,10 +104,10 @@ class NatsAdapter(TaskProcessorAdapter):
         self._is_stopped = True
 
     def cancel_task_sync(self, task_id: str) -> None:
-        raise NotImplementedError("this is not measured")
+        raise NotOffered("this adapter has only what is measured")
 
     def get_metrics_sync(self) -> dict[str, Any]:
-        raise NotImplementedError("this is not measured")
+        raise NotOffered("this adapter has only what is measured")
 
     def health_check_sync(self) -> list[dict[str, Any]]:
-        raise NotImplementedError("this is not measured")
+        raise NotOffered("this adapter has only what is measured")
