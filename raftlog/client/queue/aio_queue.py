@@ -16,9 +16,9 @@ from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.queue.core import OPEN_S, PUT_SETTINGS, QueueCore, id_of_put, ids_of_put
 from raftlog.client.queue.running import STOP_S, THREADS, check_work
+from raftlog.client.queue.taker import Taker
 from raftlog.client.queue.task import Task, TaskDescription
 from raftlog.client.queue.work_aio import AioWork
-from raftlog.client.queue.worker import Taker
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, ConnectionLost, RequestTimeout
 

@@ -20,9 +20,10 @@ from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.queue.aio_queue import ANSWER_S, flush_within, not_ended
 from raftlog.client.queue.core import PUT_SETTINGS, QueueCore, id_of_put, ids_of_put
 from raftlog.client.queue.running import STOP_S, THREADS, check_work
+from raftlog.client.queue.taker import Taker
 from raftlog.client.queue.task import Task, TaskDescription
 from raftlog.client.queue.work_threads import WorkThreads
-from raftlog.client.queue.worker import Taker, Worker
+from raftlog.client.queue.worker import Worker
 from raftlog.client.sync.producer import Producer
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, RaftlogError

@@ -38,9 +38,10 @@ from raftlog.client.queue.outcomes import (
     Written,
 )
 from raftlog.client.queue.results import CANCELLED, DONE, FAILED, Results, ResultTopic, unknown_task
+from raftlog.client.queue.taker import Taker
 from raftlog.client.queue.task import DUE_HEADER, Held, Task, TaskDescription, TaskId
 from raftlog.client.queue.task_ids import TaskIds
-from raftlog.client.queue.worker import Taker, Worker
+from raftlog.client.queue.worker import Worker
 from raftlog.config import KIB, ProducerConfig, QueueConfig
 from raftlog.errors import (
     Busy,

@@ -22,8 +22,8 @@ from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.processing.dead_letters import text_of
 from raftlog.client.processing.output import is_end
 from raftlog.client.queue.core import QueueCore
+from raftlog.client.queue.taker import Taker
 from raftlog.client.queue.task import Task
-from raftlog.client.queue.worker import Taker
 from raftlog.errors import Closed, ConfigError, RequestTimeout
 
 log = logging.getLogger("raftlog.client")

@@ -24,8 +24,9 @@ from raftlog.client.processing.source import POLL_S, Refused, Source, may_go_awa
 from raftlog.client.processing.transformer import Item, Transformer
 from raftlog.client.processing.work import Work
 from raftlog.client.queue.core import QueueCore
+from raftlog.client.queue.taker import Taker
 from raftlog.client.queue.task import Task
-from raftlog.client.queue.worker import STUCK_S, Taker
+from raftlog.client.queue.worker import STUCK_S
 from raftlog.config import QueueConfig
 from raftlog.errors import Busy, ConfigError, RaftlogError, UnknownTopic
 

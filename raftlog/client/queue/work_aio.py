@@ -19,8 +19,8 @@ from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.queue.core import QueueCore
 from raftlog.client.queue.running import ALONE_S, HURRY_S, TELL_S, Function, Running, telling
 from raftlog.client.queue.stop_signals import Stops, stopped_by_signals
+from raftlog.client.queue.taker import Taker
 from raftlog.client.queue.task import Task
-from raftlog.client.queue.worker import Taker
 from raftlog.errors import Closed, RaftlogError
 
 

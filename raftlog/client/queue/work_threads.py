@@ -21,8 +21,8 @@ from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
 from raftlog.client.queue.core import QueueCore
 from raftlog.client.queue.running import ALONE_S, HURRY_S, TELL_S, Failed, Function, Running, telling
 from raftlog.client.queue.stop_signals import Stops, stopped_by_signals
+from raftlog.client.queue.taker import Taker
 from raftlog.client.queue.task import Task
-from raftlog.client.queue.worker import Taker
 from raftlog.errors import Closed, RaftlogError
 
 log = logging.getLogger("raftlog.client")

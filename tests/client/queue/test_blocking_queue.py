@@ -24,8 +24,8 @@ from raftlog.client.log import Log
 from raftlog.client.queue import blocking
 from raftlog.client.queue.blocking import Queue
 from raftlog.client.queue.core import QueueCore
+from raftlog.client.queue.taker import Chunk, Taker
 from raftlog.client.queue.task import Task
-from raftlog.client.queue.worker import Chunk, Taker
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout, UseAfterFork
 from raftlog.record.runs import Runs
