@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from raftlog.client.processing.work import Output, ProcessStats
     from raftlog.client.producer.delivery import BatchDelivery, Delivery
     from raftlog.client.queue.blocking import Queue
-    from raftlog.client.queue.task import Task
+    from raftlog.client.queue.task import Task, TaskStatus
     from raftlog.client.runs.blocking import Run
     from raftlog.client.sync.consumer import Consumer
     from raftlog.client.sync.producer import Producer, Transaction
@@ -77,6 +77,7 @@ __all__ = [
     "Run",
     "Table",
     "Task",
+    "TaskStatus",
     "TopicPartition",
     "Transaction",
     "__version__",
@@ -121,6 +122,7 @@ _FROM = {
     "Run": "raftlog.client.runs.blocking",
     "Table": "raftlog.client.sync.table",
     "Task": "raftlog.client.queue.task",
+    "TaskStatus": "raftlog.client.queue.task",
     "TopicPartition": "raftlog.record.types",
     "Transaction": "raftlog.client.sync.producer",
 }

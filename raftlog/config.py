@@ -534,9 +534,15 @@ class QueueConfig(Settings):
     dead_letters: str | None = None
     """The topic for tasks that fail for good. Default: the queue's name with ".dead" appended. It is created
     if it does not exist."""
-    order: Literal["none", "key"] = "none"
-    """key: one task of a key at a time, in the order in which they were put there. All workers of the group
-    need the same setting."""
+    order: Literal["none", "key", "priority"] = "none"
+    """key: one task of a key at a time, in the order in which they were put there. priority: those that were
+    put with a higher one first. All workers of the group need the same setting."""
+    rate_limit: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
+    """So many tasks begin in a second, at all workers together. All of them need the same setting."""
+    key_rate_limit: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
+    """The same for the tasks of each key. Other keys do not wait for them."""
+    results: Literal["keep", "none"] = "keep"
+    """none: nobody asks what tasks have come to, so there is no topic of results."""
 
 
 class ProcessConfig(Settings):

@@ -204,8 +204,12 @@ class QueueSettings(TypedDict, total=False):
       tasks for as long as it lives.
     - dead_letters = None: The topic for tasks that fail for good. Default: the queue's name with ".dead"
       appended. It is created if it does not exist.
-    - order = 'none': key: one task of a key at a time, in the order in which they were put there. All workers
-      of the group need the same setting.
+    - order = 'none': key: one task of a key at a time, in the order in which they were put there. priority:
+      those that were put with a higher one first. All workers of the group need the same setting.
+    - rate_limit = None: So many tasks begin in a second, at all workers together. All of them need the same
+      setting.
+    - key_rate_limit = None: The same for the tasks of each key. Other keys do not wait for them.
+    - results = 'keep': none: nobody asks what tasks have come to, so there is no topic of results.
     """
 
     group: str
@@ -214,4 +218,7 @@ class QueueSettings(TypedDict, total=False):
     retry_delay: float
     time_limit: float | None
     dead_letters: str | None
-    order: Literal["none", "key"]
+    order: Literal["none", "key", "priority"]
+    rate_limit: float | None
+    key_rate_limit: float | None
+    results: Literal["keep", "none"]

@@ -17,7 +17,7 @@ from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.queue.core import OPEN_S, PUT_SETTINGS, QueueCore, id_of_put, ids_of_put
 from raftlog.client.queue.running import STOP_S, THREADS, check_work
 from raftlog.client.queue.taker import Taker
-from raftlog.client.queue.task import Task, TaskDescription
+from raftlog.client.queue.task import Task, TaskDescription, TaskStatus
 from raftlog.client.queue.work_aio import AioWork
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, ConnectionLost, RequestTimeout
@@ -46,25 +46,35 @@ class Queue(Handle):
         key: Any = None,
         delay: float = 0.0,
         headers: Iterable[tuple[str, bytes | None]] = (),
+        *,
+        priority: int = 0,
+        id: str | None = None,
     ) -> str:
         """As :meth:`raftlog.Queue.put`."""
         self._check_open()
-        record = self._core.record(value, key, delay, headers)
+        record = self._core.record(value, key, delay, headers, priority)
+        if id is not None:
+            return await self._core.put_once(id, record)
         producer = await self._writer()
         return id_of_put(await (await producer.send(*record)))
 
     async def put_many(
-        self, values: Iterable[Any], keys: Iterable[Any] | None = None, delay: float = 0.0
+        self,
+        values: Iterable[Any],
+        keys: Iterable[Any] | None = None,
+        delay: float = 0.0,
+        *,
+        priority: int = 0,
     ) -> list[str]:
         """As :meth:`raftlog.Queue.put_many`."""
         self._check_open()
         core = self._core
-        if keys is None and not delay:
+        if keys is None and not delay and not priority:
             encoded, now_ms = core.encode(values), core.now_ms()
             producer = await self._writer()
             written = await (await producer.send_batch(core.topic, encoded, timestamp_ms=now_ms))
             return ids_of_put(written, now_ms)
-        records = core.records(values, keys, delay)
+        records = core.records(values, keys, delay, priority)
         producer = await self._writer()
         sent = [await producer.send(*record) for record in records]
         return [id_of_put(await each) for each in sent]
@@ -165,6 +175,11 @@ class Queue(Handle):
         """As :meth:`raftlog.Queue.describe`."""
         self._check_open()
         return await self._core.describe(task_id)
+
+    async def inspect(self, task_id: str) -> TaskStatus:
+        """As :meth:`raftlog.Queue.inspect`."""
+        self._check_open()
+        return await self._core.inspect(task_id)
 
     async def cancel(self, task_id: str) -> bool:
         """As :meth:`raftlog.Queue.cancel`."""

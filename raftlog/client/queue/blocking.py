@@ -21,7 +21,7 @@ from raftlog.client.queue.aio_queue import ANSWER_S, flush_within, not_ended
 from raftlog.client.queue.core import PUT_SETTINGS, QueueCore, id_of_put, ids_of_put
 from raftlog.client.queue.running import STOP_S, THREADS, check_work
 from raftlog.client.queue.taker import Taker
-from raftlog.client.queue.task import Task, TaskDescription
+from raftlog.client.queue.task import Task, TaskDescription, TaskStatus
 from raftlog.client.queue.work_threads import WorkThreads
 from raftlog.client.queue.worker import Worker
 from raftlog.client.sync.producer import Producer
@@ -51,6 +51,9 @@ class Queue(IoHandle[QueueCore]):
         key: Any = None,
         delay: float = 0.0,
         headers: Iterable[tuple[str, bytes | None]] = (),
+        *,
+        priority: int = 0,
+        id: str | None = None,
     ) -> str:
         """Add a task. It is synced on a majority of the brokers when this returns.
 
@@ -59,38 +62,48 @@ class Queue(IoHandle[QueueCore]):
             key: bytes. Tasks of a key are in one partition; see the setting ``order``.
             delay: seconds before which it is not begun.
             headers: pairs of (str, bytes or None).
+            priority: from -100 to 100; with the setting ``order="priority"`` higher ones begin first.
+            id: a text of your own. If a task of this id is not finished, or was put within the last day, this
+                changes nothing.
 
         Returns:
             The task's id, for :meth:`result`, :meth:`status` and :meth:`cancel`.
 
         Raises:
             UnknownTopic, InvalidRecord, SerializationError, RecordTooLarge: there is no new task.
-            DeliveryTimeout: there may be one.
+            DeliveryTimeout: there may be one. With ``id`` it is RequestTimeout or ConnectionLost.
         """
         self._check_open()
-        record = self._core.record(value, key, delay, headers)
+        record = self._core.record(value, key, delay, headers, priority)
+        if id is not None:
+            return self._io.call(self._core.put_once(id, record), keep=True)
         return id_of_put(self._writer().send(*record).result())
 
     def put_many(
-        self, values: Iterable[Any], keys: Iterable[Any] | None = None, delay: float = 0.0
+        self,
+        values: Iterable[Any],
+        keys: Iterable[Any] | None = None,
+        delay: float = 0.0,
+        *,
+        priority: int = 0,
     ) -> list[str]:
         """Add many tasks, in much less time than one after another.
 
         Args:
             values: as for :meth:`put`.
             keys: as many keys; None: no task has one.
-            delay: as for :meth:`put`.
+            delay, priority: as for :meth:`put`.
 
         Returns:
             The tasks' ids, in their order.
         """
         self._check_open()
         core = self._core
-        if keys is None and not delay:
+        if keys is None and not delay and not priority:
             encoded, now_ms = core.encode(values), core.now_ms()
             written = self._writer().send_batch(core.topic, encoded, timestamp_ms=now_ms)
             return ids_of_put(written.result(), now_ms)
-        records, producer = core.records(values, keys, delay), self._writer()
+        records, producer = core.records(values, keys, delay, priority), self._writer()
         sent = [producer.send(*record) for record in records]
         return [id_of_put(each.result()) for each in sent]
 
@@ -241,11 +254,11 @@ class Queue(IoHandle[QueueCore]):
             timeout: seconds; None: as long as it takes.
 
         Returns:
-            ``task.result`` as its worker has set it; None if it has not, or if that was more than a day ago.
+            ``task.result`` as its worker has set it; None if it has not.
 
         Raises:
             TaskFailed: it has failed for good. TaskCancelled: somebody has cancelled it.
-            UnknownTask, ConfigError: there is no task of that id.
+            UnknownTask, ConfigError: there is no task of that id, or its result has expired.
             RequestTimeout: it has not ended in time.
         """
         self._check_open()
@@ -260,7 +273,7 @@ class Queue(IoHandle[QueueCore]):
 
     def status(self, task_id: str) -> str:
         """What is known of a task: "waiting", "running", "delayed" or "finished". A task is finished, too,
-        when it was cancelled or has become a dead letter; :meth:`result` tells these apart.
+        when it was cancelled or has become a dead letter; :meth:`inspect` tells these apart.
 
         Raises:
             UnknownTask, ConfigError: there is no task of that id.
@@ -271,6 +284,15 @@ class Queue(IoHandle[QueueCore]):
         """As :meth:`status`, and how often the task has failed: ``(state, failed)``."""
         self._check_open()
         return self._io.call(self._core.describe(task_id))
+
+    def inspect(self, task_id: str) -> TaskStatus:
+        """What a task does, how far it has come, or how it has ended. This does not wait for its end.
+
+        Raises:
+            UnknownTask, ConfigError: there is no task of that id.
+        """
+        self._check_open()
+        return self._io.call(self._core.inspect(task_id))
 
     def cancel(self, task_id: str) -> bool:
         """Finish a task before it is done. Nobody begins it any more; a worker that has it already learns

@@ -23,7 +23,7 @@ import msgspec
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.transactions import TransactionAdmin
-from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
+from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.retry import is_retriable, retry
 from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter, text_of, topic_for
@@ -33,13 +33,16 @@ from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
 from raftlog.client.queue.outcomes import (
     COLLECT_S,
     ORDERED_COLLECT_S,
+    SMALL_RESULT_BYTES,
     Acknowledgements,
     TransactionalEnds,
     Written,
 )
-from raftlog.client.queue.results import CANCELLED, DONE, FAILED, Results, ResultTopic, unknown_task
+from raftlog.client.queue.own_ids import find_own, may_be_own, put_once
+from raftlog.client.queue.questions import Questions
+from raftlog.client.queue.results import EXPIRED, Results, ResultTopic, unknown_task
 from raftlog.client.queue.taker import Taker
-from raftlog.client.queue.task import DUE_HEADER, Held, Task, TaskDescription, TaskId
+from raftlog.client.queue.task import Held, Task, TaskDescription, TaskId, TaskStatus
 from raftlog.client.queue.task_ids import TaskIds
 from raftlog.client.queue.worker import Worker
 from raftlog.config import KIB, ProducerConfig, QueueConfig
@@ -48,6 +51,7 @@ from raftlog.errors import (
     Closed,
     ConfigError,
     DeserializationError,
+    IncompatibleVersion,
     InvalidRecord,
     InvalidTopic,
     PermissionDenied,
@@ -65,12 +69,12 @@ from raftlog.net.rpc_queues import (
     OPEN,
     AlterQueueRequest,
     DescribeQueuesRequest,
-    DescribeQueuesResponse,
     TaskRow,
     transactional_id_of,
 )
 from raftlog.record.rows import as_bytes
 from raftlog.record.runs import Runs
+from raftlog.record.task_records import CANCELLED, DONE, DUE_HEADER, FAILED, PRIORITY_HEADER, PRIORITY_MAX
 from raftlog.record.types import BatchRange, Record, RecordMetadata
 
 log = logging.getLogger("raftlog.client")
@@ -86,8 +90,6 @@ OPEN_S: Final = 5.0
 """However short a timeout is, a queue has so long to open, and to say that there is no such topic."""
 RESULT_BYTES_MAX: Final = 64 << 20
 """While more bytes of results wait to be written, a process begins no further tasks."""
-_QUESTIONS_MAX: Final = 5_000
-"""So many tasks are in one question to a leader."""
 _DELAY_LIMIT_S: Final = 10 * 365 * 86_400
 _offset_of: Final = attrgetter("offset")
 _TRACEBACKS_MAX: Final = 20
@@ -109,6 +111,7 @@ class QueueCore:
     ) -> None:
         self.topic: Final = topic
         self.config: Final = config
+        self._keeps_results: Final = config.results == "keep"
         self._cluster = cluster
         self._call_soon = call_soon
         self._notes: deque[tuple[Task, Callable[[Task], None] | None]] = deque()
@@ -129,8 +132,9 @@ class QueueCore:
         self._cancels: TransactionalEnds | None = None
         self._writers: list[ProducerCore] = []
         self._results: Results | None = None
-        self._questions: dict[PartitionView, list[tuple[int, asyncio.Future[TaskRow]]]] = {}
-        """What is asked about tasks of a partition, while a request about others is under way."""
+        self._questions = Questions(cluster, config.group)
+        self._progressed: set[Task] = set()
+        """Tasks whose progress the loop has not seen yet."""
         self._ids: TaskIds
         self._result_topic: ResultTopic
         self._dead_letters: DeadLetterTopics
@@ -223,7 +227,8 @@ class QueueCore:
     async def create(self) -> None:
         """See the handles."""
         await self._begin_in((await self.open()).partitions)
-        await self._result_topic.create()
+        if self._keeps_results:
+            await self._result_topic.create()
         await self._dead_letters.create(self.config.dead_letters or topic_for(self.topic))
 
     async def worker(self) -> Worker:
@@ -242,17 +247,14 @@ class QueueCore:
             self._worker = Worker(
                 self._cluster,
                 view,
-                config.group,
-                attempts_max=config.retries + 1,
-                limit_ms=0 if config.time_limit is None else max(int(config.time_limit * 1000), 1),
-                by_key=config.order == "key",
+                config,
                 returns=self,
                 owner=self,
                 call_soon=self._call_soon,
             )
             collect_s = ORDERED_COLLECT_S if config.order == "key" else COLLECT_S
             self._acknowledgements = Acknowledgements(
-                self._cluster, view, config.group, self._worker, self.collect, collect_s
+                self._cluster, view, config.group, self._worker, self, collect_s
             )
         return self._worker
 
@@ -313,7 +315,12 @@ class QueueCore:
         return self._cluster.runtime.wall_ms()
 
     def record(
-        self, value: Any, key: Any = None, delay: float = 0.0, headers: Iterable[Header] = ()
+        self,
+        value: Any,
+        key: Any = None,
+        delay: float = 0.0,
+        headers: Iterable[Header] = (),
+        priority: int = 0,
     ) -> tuple[str, bytes | None, Any, Iterable[Header]]:
         """The record of a task: topic, value, key and headers. Any thread may call this.
 
@@ -324,17 +331,36 @@ class QueueCore:
         if delay:
             due_ms = self.now_ms() + int(delay * 1000)
             headers = (*headers, (DUE_HEADER, b"%d" % due_ms))
+        if priority:
+            self._check_priority(priority)
+            headers = (*headers, (PRIORITY_HEADER, b"%d" % priority))
         return self.topic, self._encode(value, "a task"), key, headers
 
+    def _check_priority(self, priority: Any) -> None:
+        if not isinstance(priority, int) or abs(priority) > PRIORITY_MAX:
+            raise ConfigError(
+                f"priority={priority!r} is no whole number from -{PRIORITY_MAX} to {PRIORITY_MAX}"
+            )
+        if self.config.order != "priority":
+            raise ConfigError(
+                f"priority={priority} would not count: the queue has order={self.config.order!r}",
+                hint='open it with order="priority", here and in its workers',
+            )
+
+    async def put_once(self, task_id: str, record: tuple[str, bytes | None, Any, Iterable[Header]]) -> str:
+        """Write what :meth:`record` has returned, unless there is a task of this id."""
+        await put_once(self._cluster, await self.open(), task_id, *record[1:])
+        return task_id
+
     def records(
-        self, values: Iterable[Any], keys: Iterable[Any] | None, delay: float
+        self, values: Iterable[Any], keys: Iterable[Any] | None, delay: float, priority: int
     ) -> list[tuple[str, bytes | None, Any, Iterable[Header]]]:
         """As :meth:`record`, for many tasks."""
         given = list(values)
         keyed = [None] * len(given) if keys is None else list(keys)
         if len(keyed) != len(given):
             raise InvalidRecord(f"{len(given)} tasks have {len(keyed)} keys")
-        return [self.record(value, key, delay) for value, key in zip(given, keyed, strict=True)]
+        return [self.record(value, key, delay, (), priority) for value, key in zip(given, keyed, strict=True)]
 
     def encode(self, values: Iterable[Any]) -> list[bytes | None]:
         """The bytes of many tasks. Any thread may call this.
@@ -386,10 +412,10 @@ class QueueCore:
 
     def finish(self, task: Task, result: Any) -> None:
         """See :class:`~raftlog.client.queue.task.TaskEnds`."""
-        if result is None:
+        if result is None or not self._keeps_results:
             self._note(task, None)
             return
-        self._note(task, partial(self._done_with, self._encode(result, "the result")))
+        self._note(task, partial(self._done_with, self._encode(result, "the result") or b""))
 
     def give_back(self, task: Task, delay: float | None, *, counts: bool) -> None:
         """See :class:`~raftlog.client.queue.task.TaskEnds`."""
@@ -418,6 +444,17 @@ class QueueCore:
             self.fail(task, error)
         else:
             self.give_back(task, None, counts=True)
+
+    def progressed(self, task: Task) -> None:
+        """See :class:`~raftlog.client.queue.task.TaskEnds`."""
+        if not (self._is_inherited or self._is_closed or task in self._progressed):
+            self._progressed.add(task)
+            self._call_soon(self._report_progress, task)
+
+    def _report_progress(self, task: Task) -> None:
+        self._progressed.discard(task)
+        if self._worker is not None and not (task.is_lost or task.is_over or self._is_closed):
+            self._worker.reports.progress(task)
 
     def dropped(self, task: Held) -> None:
         """See :class:`~raftlog.client.queue.task.TaskEnds`. This may be called between any two lines."""
@@ -498,10 +535,32 @@ class QueueCore:
             return
         self._acknowledgements.returned(task._held, task.failed + failures, int(delay * 1000))
 
-    def _done_with(self, value: bytes | None, task: Task) -> None:
-        self._unwritten[task] = len(value or b"")
-        self._hold(len(value or b""))
-        self._spawn(self._write_result(task, value))
+    def _done_with(self, value: bytes, task: Task) -> None:
+        self._unwritten[task] = len(value)
+        self._hold(len(value))
+        if self._result_topic.is_known:
+            self._send_result(task, value)
+        else:
+            self._spawn(self._create_and_send_result(task, value))
+
+    def _send_result(self, task: Task, value: bytes) -> None:
+        assert self._worker is not None, "a task has a worker"
+        if self._worker.takes_results and len(value) <= SMALL_RESULT_BYTES and not task.is_lost:
+            self._acknowledgements.done_with(task, value)
+        else:
+            self.result_refused(task, value)
+
+    def result_taken(self, task: Task) -> None:
+        """See :class:`~raftlog.client.queue.outcomes.EndingTasks`."""
+        self._hold(-self._unwritten.pop(task, 0))
+
+    def result_refused(self, task: Task, value: bytes) -> None:
+        """See :class:`~raftlog.client.queue.outcomes.EndingTasks`. A transaction writes it."""
+        if not self._result_topic.is_known:
+            self._spawn(self._create_and_send_result(task, value))
+            return
+        outputs = [self._result_topic.output(_id_of(task), DONE, value)]
+        self._write(task, outputs, partial(self._refit_result, task, outputs))
 
     def _hold(self, size: int) -> None:
         """There are so many bytes of results more (or less) to write. Begin no further tasks while there are
@@ -510,7 +569,7 @@ class QueueCore:
         self._unwritten_bytes += size
         self._worker.hold(is_full=self._unwritten_bytes > RESULT_BYTES_MAX)
 
-    async def _write_result(self, task: Task, value: bytes | None) -> None:
+    async def _create_and_send_result(self, task: Task, value: bytes) -> None:
         try:
             await self._result_topic.create()
         except RaftlogError as error:
@@ -518,8 +577,7 @@ class QueueCore:
             self._hold(-self._unwritten.pop(task, 0))
             self._not_ended(task, error)
             return
-        outputs = [self._result_topic.output(_id_of(task), DONE, value)]
-        self._write(task, outputs, partial(self._refit_result, task, outputs))
+        self._send_result(task, value)
 
     def forget_results(self) -> None:
         """Somebody has deleted the topic of results: look for it again."""
@@ -531,7 +589,8 @@ class QueueCore:
         self._dead_letters.forget()
         for topic in {each.topic for each in outputs} - {self._result_topic.name, None}:
             await self._dead_letters.create(str(topic))
-        await self._result_topic.create()
+        if self._keeps_results:
+            await self._result_topic.create()
         return outputs
 
     async def _refit_result(
@@ -563,7 +622,7 @@ class QueueCore:
         topic = topic or self.config.dead_letters or topic_for(self.topic)
         await self._dead_letters.create(topic)
         letter = dead_letter(task.record, topic, self.config.group, error, task.failed + 1)
-        return [letter, await self.failure_of(task, letter)]
+        return [letter, await self.failure_of(task, letter)] if self._keeps_results else [letter]
 
     async def failure_of(self, task: Task, letter: Output) -> Output:
         """What others get who ask for the result of a task that has become this dead letter."""
@@ -646,7 +705,9 @@ class QueueCore:
     async def results_of(self, tasks: Sequence[Task]) -> list[Output]:
         """The results of these tasks, for the transaction that finishes them."""
         values = [
-            (task, self._encode(task.result, "the result")) for task in tasks if task.result is not None
+            (task, self._encode(task.result, "the result"))
+            for task in tasks
+            if task.result is not None and self._keeps_results
         ]
         if values:
             await self._result_topic.create()
@@ -695,19 +756,48 @@ class QueueCore:
         """The task that an id names.
 
         Raises:
-            ConfigError: it is no id. UnknownTask: it is one of a deleted topic.
+            ConfigError: it is no id. UnknownTask: it is one of a deleted topic, or none that is known.
         """
+        view = await self.open()
+        if may_be_own(task_id):
+            found = None
+            with suppress(IncompatibleVersion):  # such brokers have none
+                found = await find_own(self._cluster, view, task_id)
+            if found is not None:
+                return found
         task = TaskId.parse(task_id)
-        await self.open()
         await self._ids.check(task)
         return task
 
     async def result(self, task_id: str) -> Any:
         """Wait for the end of a task, and return its result."""
+        if not self._keeps_results:
+            raise ConfigError(
+                f'queue {self.topic!r} was opened with results="none"', hint="ask for its status"
+            )
         task = await self._find(task_id)
+        return (await self._reader().get(task)).get()
+
+    def _reader(self) -> Results:
         if self._results is None:
             self._results = Results(self._cluster, self._result_topic, self.state_of)
-        return (await self._results.get(task)).get()
+        return self._results
+
+    async def inspect(self, task_id: str) -> TaskStatus:
+        """See the handles."""
+        task = await self._find(task_id)
+        row = await self._ask(task)
+        if row.state != FINISHED or not self._keeps_results:
+            progress, note = row.progress or (None, "")
+            return TaskStatus(row.state, row.failed, row.due_in_ms / 1000, progress, note)
+        if not await self._result_topic.exists():
+            return TaskStatus(DONE.decode())
+        result = await self._reader().get(task, has_ended=True)
+        state = FINISHED if result.state == EXPIRED else result.state.decode(errors="replace")
+        return TaskStatus(state, note=result.reason)
+
+    async def _ask(self, task: TaskId) -> TaskRow:
+        return await self._questions.ask(await self.open(), task)
 
     def read_result(self, value: bytes | None) -> Any:
         """Deserialise a result."""
@@ -727,56 +817,6 @@ class QueueCore:
     async def state_of(self, task: TaskId) -> str:
         """Whether a task is finished, or what it does."""
         return (await self._ask(task)).state
-
-    async def _ask(self, task: TaskId) -> TaskRow:
-        """Ask the leader for a task."""
-        view = partition_of(await self.open(), task.partition)
-        asked: asyncio.Future[TaskRow] = asyncio.get_running_loop().create_future()
-        if view not in self._questions:
-            self._questions[view] = []
-            self._cluster.spawn(self._ask_leader(view))
-        self._questions[view].append((task.offset, asked))
-        row = await asked
-        if not row.state:
-            raise unknown_task(task, self.topic)
-        return row
-
-    async def _ask_leader(self, view: PartitionView) -> None:
-        """Ask about all tasks of a partition that somebody asks for: thousands may wait for results."""
-        now: list[tuple[int, asyncio.Future[TaskRow]]] = []
-        try:
-            while questions := self._questions[view]:
-                now, self._questions[view] = questions[:_QUESTIONS_MAX], questions[_QUESTIONS_MAX:]
-                rows = await self._describe_tasks(view, sorted({offset for offset, _ in now}))
-                for offset, asked in now:
-                    if not asked.done():
-                        asked.set_result(rows.get(offset) or TaskRow(view.index, offset, "", 0))
-        except RaftlogError as error:
-            self._refuse_questions(view, now, error)
-        except asyncio.CancelledError:
-            self._refuse_questions(view, now, Closed("the client is closed"))
-            raise
-        else:
-            del self._questions[view]
-
-    def _refuse_questions(
-        self, view: PartitionView, now: list[tuple[int, asyncio.Future[TaskRow]]], error: RaftlogError
-    ) -> None:
-        for _, asked in now + self._questions.pop(view):
-            if not asked.done():
-                asked.set_exception(error)
-
-    async def _describe_tasks(self, view: PartitionView, offsets: Sequence[int]) -> dict[int, TaskRow]:
-        """What the leader knows of these tasks; nothing if there is no queue."""
-        tasks = [(view.index, offset) for offset in offsets]
-        request = DescribeQueuesRequest([view.topic_id], [self.config.group], tasks)
-        deadline = asyncio.get_running_loop().time() + CALL_TIMEOUT_S
-        while True:
-            answer: DescribeQueuesResponse
-            answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
-            if answer.tasks or asyncio.get_running_loop().time() > deadline:
-                return {row.offset: row for row in answer.tasks}
-            await asyncio.sleep(0.05)  # the leader has just changed
 
     async def size(self) -> int:
         """How many tasks are not finished."""
@@ -809,7 +849,8 @@ class QueueCore:
         view = await self.open()
         if await self.state_of(task) == FINISHED:
             return False
-        await self._result_topic.create()
+        if self._keeps_results:
+            await self._result_topic.create()
         if view is not self._view:
             raise unknown_task(task, self.topic)
         if self._cancels is None:
@@ -821,7 +862,7 @@ class QueueCore:
         ended: asyncio.Future[RaftlogError | None] = asyncio.get_running_loop().create_future()
 
         tasks = {task.partition: Runs.of((task.offset,))}
-        outputs = [self._result_topic.output(task, CANCELLED, None)]
+        outputs = [self._result_topic.output(task, CANCELLED, None)] if self._keeps_results else []
 
         async def refit(error: RaftlogError) -> Sequence[Output]:
             if isinstance(error, UnknownTopic):
@@ -851,12 +892,15 @@ class QueueCore:
 
     async def _flush(self) -> None:
         self.collect()
-        while self._busy:
-            await asyncio.wait(self._busy)
-        if self._ends is not None:
-            await self._ends.flush()
-        if self._worker is not None:
-            await self._acknowledgements.flush()
+        for _ in range(
+            2
+        ):  # a refused result goes on in a transaction, and a refused transaction the other way
+            while self._busy:
+                await asyncio.wait(self._busy)
+            if self._ends is not None:
+                await self._ends.flush()
+            if self._worker is not None:
+                await self._acknowledgements.flush()
 
     async def close(self) -> None:
         """Flush, give back the other tasks, and disconnect."""

@@ -1,8 +1,8 @@
 """Says how tasks ended: to the leaders of their partitions, or in transactions.
 
-What only ends a task goes to the leader of its partition, together with all that ended within a few
-milliseconds. What also writes something, a result or a dead letter, is a transaction, so that both appear
-together or not at all.
+The end of a task goes to the leader of its partition, together with all that ended within a few milliseconds,
+and a small result with it. What writes more, a large result or a dead letter, is a transaction, so that both
+appear together or not at all.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from itertools import accumulate, islice
+from typing import Any, Final, Protocol
 
 from raftlog.client.aio.producer import Producer, Transaction
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -22,7 +23,7 @@ from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.processing.dead_letters import DeadLetterTopics
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
-from raftlog.client.queue.task import Held
+from raftlog.client.queue.task import Held, Task
 from raftlog.client.queue.worker import Worker
 from raftlog.config import ProducerConfig
 from raftlog.errors import (
@@ -50,11 +51,14 @@ ORDERED_COLLECT_S: Final = 0.005
 RANGES_MAX: Final = 5_000
 """A leader is told of so many ranges of a partition at a time, and of so many returned tasks: its loop does
 nothing else meanwhile."""
+SMALL_RESULT_BYTES: Final = 64 << 10
+"""A result of this size travels with the end of its task. Every replica of both topics writes it, and those
+of the task's keep it in memory for a second."""
 TRANSACTION_TIMEOUT_MS: Final = 15_000
 _REQUEST_TIMEOUT_S: Final = 10.0
 _CLOSE_S: Final = 5.0
 _BYTES_MAX: Final = 1 << 20
-"""A transaction with so many bytes takes no further tasks."""
+"""A transaction or a request with so many bytes takes no further tasks."""
 _TASKS_MAX: Final = 1_000
 
 
@@ -70,6 +74,18 @@ class _Ended:
     this was noted."""
     newest: tuple[int, int] = (-1, -1)
     """(offset, term) of the newest of them."""
+    results: dict[Task, bytes] = field(default_factory=dict)
+    """Further tasks that are done, with their results."""
+
+    @property
+    def result_bytes(self) -> int:
+        return sum(map(len, self.results.values()))
+
+    @property
+    def all_done(self) -> Runs:
+        done = Runs.of(sorted(task.offset for task in self.results))
+        done.update(self.done)
+        return done
 
     def note(self, offset: int, term: int) -> None:
         self.newest = max(self.newest, (offset, term))
@@ -77,15 +93,18 @@ class _Ended:
     def split(self, term_of: Callable[[int], int]) -> _Ended | None:
         """Leave only as much here as a leader takes in at a time; returns the rest. ``term_of`` gives a
         record's term."""
-        if len(self.done) <= RANGES_MAX and len(self.returned) <= RANGES_MAX:
+        sizes = accumulate(map(len, islice(self.results.values(), _TASKS_MAX)))
+        later = list(self.results)[sum(size <= _BYTES_MAX for size in sizes) :]
+        if len(self.done) <= RANGES_MAX and len(self.returned) <= RANGES_MAX and not later:
             return None
         ranges = list(self.done)
         first, others = Runs(ranges[:RANGES_MAX]), Runs(ranges[RANGES_MAX:])
-        rest = _Ended(others, newest=self.newest)
+        rest = _Ended(others, newest=self.newest, results={task: self.results.pop(task) for task in later})
         for offset in sorted(self.returned)[RANGES_MAX:]:
             rest.returned[offset], rest.given[offset] = self.returned.pop(offset), self.given.pop(offset)
-        last = max(first.end - 1, max(self.returned, default=-1))
-        self.done, self.newest = first, (last, term_of(last))
+        self.done = first
+        last = max(self.all_done.end - 1, max(self.returned, default=-1))
+        self.newest = last, term_of(last)
         return rest
 
     def merge(self, earlier: _Ended) -> None:
@@ -93,18 +112,32 @@ class _Ended:
         self.done.update(earlier.done)
         self.returned = {**earlier.returned, **self.returned}
         self.given = {**earlier.given, **self.given}
+        self.results = {**earlier.results, **self.results}
         self.newest = max(self.newest, earlier.newest)
 
 
+class EndingTasks(Protocol):
+    """The queue whose tasks end."""
+
+    def collect(self) -> None:
+        """Pass on what has ended. Called before the leaders are told."""
+
+    def result_taken(self, task: Task) -> None:
+        """A leader has answered for a task with a result."""
+
+    def result_refused(self, task: Task, value: bytes) -> None:
+        """It does not take that result, so the task has not ended."""
+
+
 class Acknowledgements:
-    """Ends tasks without writing anything else.
+    """Ends tasks without a transaction.
 
     Args:
         cluster: the client.
         topic: of the tasks.
         group: of the queue.
         worker: who has them.
-        collect: passes on what has ended; called before the leaders are told.
+        queue: whose tasks they are.
         collect_s: how long ends are collected while the worker has more to do.
     """
 
@@ -114,14 +147,14 @@ class Acknowledgements:
         topic: TopicView,
         group: str,
         worker: Worker,
-        collect: Callable[[], None],
+        queue: EndingTasks,
         collect_s: float,
     ) -> None:
         self._cluster = cluster
         self._topic = topic
         self._group = group
         self._worker = worker
-        self._collect = collect
+        self._queue = queue
         self._collect_s = collect_s
         self._loop = asyncio.get_running_loop()
         self._ended: dict[int, _Ended] = {}
@@ -137,6 +170,13 @@ class Acknowledgements:
         ended = self._ended.setdefault(partition, _Ended())
         ended.done.update(tasks)
         ended.note(tasks.end - 1, newest_term)
+        self.send_soon()
+
+    def done_with(self, task: Task, result: bytes) -> None:
+        """This task is finished, and has a small result."""
+        ended = self._ended.setdefault(task.partition, _Ended())
+        ended.results[task] = result
+        ended.note(task.offset, task._term)
         self.send_soon()
 
     def returned(self, task: Held, failed: int, delay_ms: int) -> None:
@@ -165,7 +205,7 @@ class Acknowledgements:
 
     def send(self) -> None:
         """Tell the leaders now."""
-        self._collect()
+        self._queue.collect()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -185,13 +225,14 @@ class Acknowledgements:
                 due.setdefault(connection, {})[partition] = ended
         for connection, told in due.items():
             part: dict[int, _Ended] = {}
-            count = 0
+            count = result_bytes = 0
             for partition, ended in told.items():
-                size = 1 + len(ended.done) + len(ended.returned)
-                if count + size > ITEMS_MAX:
+                size = 1 + len(ended.done) + len(ended.returned) + 2 * len(ended.results)
+                if count + size > ITEMS_MAX or result_bytes > _BYTES_MAX:
                     self._tell(connection, part)
-                    part, count = {}, 0
+                    part, count, result_bytes = {}, 0, 0
                 part[partition], count = ended, count + size
+                result_bytes += ended.result_bytes
             self._tell(connection, part)
 
     def _term_of(self, partition: int, offset: int) -> int:
@@ -211,9 +252,10 @@ class Acknowledgements:
         rows = [
             SettledTasks(
                 partition,
-                ended.done.packed(),
+                ended.all_done.packed(),
                 [(offset, *each) for offset, each in ended.returned.items()],
                 ended.newest[1],
+                [(task.offset, result) for task, result in ended.results.items()],
             )
             for partition, ended in told.items()
         ]
@@ -250,17 +292,20 @@ class Acknowledgements:
             self._landed(told)
 
     def _accepted(self, partition: int, ended: _Ended, refused: Runs) -> None:
-        if refused:
+        done = ended.all_done
+        if twice := refused.common(done):
             log.warning(
                 "%d tasks of %s[%d] were not this worker's any more when they ended, the first at offset %d: "
                 "others do them, too",
-                refused.size,
+                twice.size,
                 self._topic.name,
                 partition,
-                next(refused.offsets()),
+                next(twice.offsets()),
             )
-            self._worker.lose(partition, refused)
-        self._worker.forget(partition, ended.done)
+            self._worker.lose(partition, twice)
+        self._worker.forget(partition, done)
+        for task in ended.results:
+            self._queue.result_taken(task)
         self._forget_given_back(partition, ended)
         held = self._worker.held.get(partition, {})
         returned = Runs.of(offset for offset, given in ended.given.items() if held.get(offset) is given)
@@ -276,7 +321,13 @@ class Acknowledgements:
         """Tell a leader again, if that may help. What the first one has noted already, is a success."""
         if isinstance(error, NotLeader | UnknownReplica):
             self._cluster.note_refusal(self._topic.partitions[partition], connection, error)
-        if not error.retriable:
+        if not error.retriable and ended.results:  # a transaction finds out which of them is wrong, and why
+            results, ended.results = ended.results, {}
+            for task, result in results.items():
+                self._queue.result_refused(task, result)
+            if not (ended.done or ended.returned):
+                return False
+        elif not error.retriable:
             self._give_up(partition, ended, error)
             return False
         later = self._ended.get(partition)
@@ -290,7 +341,9 @@ class Acknowledgements:
         if not isinstance(error, Closed):  # who closes it has been told
             log.error("tasks of %s[%d] ended, and cannot be finished: %s", self._topic.name, partition, error)
         self._forget_given_back(partition, ended)
-        self._worker.lose(partition, ended.done)
+        for task in ended.results:
+            self._queue.result_taken(task)
+        self._worker.lose(partition, ended.all_done)
         self._worker.lose(partition, Runs.of(ended.returned))
 
     def _landed(self, partitions: Iterable[int]) -> None:

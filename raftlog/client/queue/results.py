@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
@@ -23,22 +24,26 @@ from raftlog.client.processing.dead_letters import exists, replicas_as
 from raftlog.client.processing.work import Output
 from raftlog.client.queue.task import TaskId
 from raftlog.config import DAY_MS, ConsumerConfig
-from raftlog.errors import RaftlogError, TaskCancelled, TaskFailed, UnknownTask
+from raftlog.errors import OffsetOutOfRange, RaftlogError, TaskCancelled, TaskFailed, UnknownTask
 from raftlog.names import name_with_ending
-from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.net.rpc_queues import FINISHED
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
+from raftlog.record.task_records import (
+    CANCELLED,
+    DONE,
+    FAILED,
+    REASON_HEADER,
+    RESULTS_ENDING,
+    STATE_HEADER,
+    TOPIC_HEADER,
+    result_key,
+)
 from raftlog.record.types import Record, TopicPartition
 
-STATE_HEADER: Final = "task.state"
-TOPIC_HEADER: Final = "task.topic"
-"""Id of the queue's topic: an older one of the same name may have left results."""
-REASON_HEADER: Final = "task.reason"
-DONE: Final = b"done"
-FAILED: Final = b"failed"
-CANCELLED: Final = b"cancelled"
-
+EXPIRED: Final = b"expired"
+"""The state of a task that has ended so long ago that its result is gone, if it had one."""
 _EARLIER_MS: Final = 5_000, 300_000, 2**63
 """So much earlier than the task its result may seem to be, because clocks differ. If it is not found from the
 first of these times on, the next one is tried."""
@@ -66,12 +71,17 @@ class Result(NamedTuple):
         """The value.
 
         Raises:
-            TaskFailed, TaskCancelled: there is none.
+            TaskFailed, TaskCancelled, UnknownTask: there is none.
         """
         if self.state == FAILED:
             raise TaskFailed(f"the task has failed for good: {self.reason}", reason=self.reason)
         if self.state == CANCELLED:
             raise TaskCancelled("the task was cancelled")
+        if self.state == EXPIRED:
+            raise UnknownTask(
+                "the task has ended, and its result has expired",
+                hint="raise retention_ms of the topic of results",
+            )
         return self.value
 
 
@@ -84,10 +94,19 @@ class ResultTopic:
     """
 
     def __init__(self, cluster: ClusterClient, topic: TopicView) -> None:
-        self.name: Final = name_with_ending(topic.name, ".results")
+        self.name: Final = name_with_ending(topic.name, RESULTS_ENDING)
         self._cluster = cluster
         self._topic = topic
         self._partitions = 0
+
+    @property
+    def is_known(self) -> bool:
+        """Whether :meth:`create` has nothing to do."""
+        return bool(self._partitions)
+
+    async def exists(self) -> bool:
+        """Whether anybody has ever had a result."""
+        return self.is_known or await exists(self._cluster, self.name)
 
     async def create(self) -> None:
         """Make sure that there is such a topic."""
@@ -132,7 +151,7 @@ class ResultTopic:
 
 def key_of(task: TaskId) -> bytes:
     """The key of a task's result."""
-    return b"%d-%d" % (task.partition, task.offset)
+    return result_key(task.partition, task.offset)
 
 
 class _Reader:
@@ -185,9 +204,10 @@ class _Reader:
 
     async def _fetch(self, offset: int, found: asyncio.Future[Result]) -> None:
         """Read one result again."""
-        result = Result(DONE, None, "")  # unless it was removed meanwhile
+        result, frames = Result(EXPIRED, None, ""), memoryview(b"")
         try:
-            frames, _ = await OffsetFinder(self._cluster).read_at(await self._view(), offset, 1)
+            with suppress(OffsetOutOfRange):
+                frames, _ = await OffsetFinder(self._cluster).read_at(await self._view(), offset, 1)
             for header, at in iter_frames(frames):
                 if header.kind == FrameKind.BATCH:
                     batch = frames[at + FRAME_HEADER_BYTES : at + header.length]
@@ -248,6 +268,14 @@ class _Reader:
             self._begin(task.time_ms - earlier_ms, again=again)
             await self._read_to_end(found)
 
+    async def may_have_expired(self, task: TaskId) -> bool:
+        """Whether retention may have removed the result of a task."""
+        topic = await self._cluster.topic(self._topic.name, timeout=CALL_TIMEOUT_S)
+        retention_ms = topic.config.get("retention_ms", DAY_MS)
+        if retention_ms is None or not 0 <= retention_ms < self._cluster.runtime.wall_ms() - task.time_ms:
+            return False
+        return await OffsetFinder(self._cluster).find(await self._view(), OFFSET_EARLIEST) > 0
+
     async def _read_to_end(self, found: asyncio.Future[Result]) -> None:
         """Wait until all results are read that are there now, or this one is found. If a worker was killed
         while it wrote some, the later ones can be read only when its transaction has timed out."""
@@ -307,7 +335,7 @@ class Results:
         self._asks_first = False
         """The last task had no result. Then the next one may have none, too, and only its queue knows."""
 
-    async def get(self, task: TaskId) -> Result:
+    async def get(self, task: TaskId, *, has_ended: bool = False) -> Result:
         """Wait until the task has ended, and return what became of it.
 
         Raises:
@@ -320,15 +348,18 @@ class Results:
             reader = self._readers[partition] = _Reader(self._cluster, self._topic, partition)
         found = reader.find(task)
         clock = asyncio.get_running_loop().time
-        pause, began = 0.0 if self._asks_first else _ASK_FIRST_S, clock()
+        pause, began = 0.0 if self._asks_first or has_ended else _ASK_FIRST_S, clock()
+        was_open = False
         try:
             while not await _within(found, pause):
-                if await self._state_of(task) == FINISHED:
+                if has_ended or await self._state_of(task) == FINISHED:
                     await reader.search(task, found)
                     if not found.done():
                         self._asks_first = True
-                        return Result(DONE, None, "")
+                        is_old = not was_open and await reader.may_have_expired(task)
+                        return Result(EXPIRED if is_old else DONE, None, "")
                     break
+                was_open = True
                 pause = min(max(2 * pause, _ASK_FIRST_S), max(_ASK_S_MAX, _ASK_PART * (clock() - began)))
             self._asks_first = False
             return found.result()

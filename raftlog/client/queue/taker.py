@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
-from raftlog.client.queue.task import Task
+from raftlog.client.queue.open_tasks import OpenTasks
+from raftlog.client.queue.task import Task, running_here
 from raftlog.errors import RaftlogError
 
 AHEAD_S: Final = 0.05
-"""A taker has the tasks that it will begin within this time."""
+"""A worker fetches the tasks that a taker will begin within this time."""
+CHUNK_S: Final = 0.01
+"""A taker gets at once those that it will begin within this time. For their leader all of them have begun, so
+they stay here if the process hangs."""
 CHUNK_MAX: Final = 1_000
 """The most tasks that a taker gets at once. If its process dies, others do each of them alone, because one of
 them may have killed it, and that takes longer."""
@@ -57,6 +63,7 @@ class Giver(Protocol):
     @property
     def call_soon(self) -> Callable[..., object]: ...
     def put_back(self, chunk: Chunk) -> None: ...
+    def stop_asking(self, taker: Taker) -> None: ...
 
 
 class Taker:
@@ -66,22 +73,29 @@ class Taker:
         worker: where it gets them.
         room: how many it wants at once; None: as many as it can begin soon.
         room_max: but no more than this.
+        chunk_s: as :data:`CHUNK_S`.
     """
 
     __slots__ = (
         "__weakref__",
+        "_chunk_s",
         "_pace_s",
         "_room_max",
+        "_runs_in",
         "_worker",
+        "allowed",
         "arrived",
         "began_at",
         "chunk",
         "error",
+        "open",
         "room",
         "seen",
     )
 
-    def __init__(self, worker: Giver, room: int | None = None, room_max: int = CHUNK_MAX) -> None:
+    def __init__(
+        self, worker: Giver, room: int | None = None, room_max: int = CHUNK_MAX, chunk_s: float = CHUNK_S
+    ) -> None:
         self.chunk = Chunk([])
         self.error: RaftlogError | None = None
         """Why there will be no more tasks."""
@@ -89,6 +103,11 @@ class Taker:
         """Called once when there are tasks, or an error. Only the loop changes it: a
         thread whose wait has ended may be asking again while it is woken."""
         self.room = room or 1
+        self.open = OpenTasks()
+        self.allowed = sys.maxsize
+        """It gets no more than so many, whatever it wants."""
+        self._runs_in = 0
+        self._chunk_s = chunk_s
         self._worker = worker
         self._room_max = min(room_max, worker.chunk_max)
         self._pace_s = AHEAD_S if room is None else -1.0
@@ -102,7 +121,7 @@ class Taker:
     def measure(self, now: float) -> None:
         """It is about to ask for the next chunk: learn from how long the last one has taken. Whoever works on
         the tasks calls this."""
-        count = len(self.chunk.tasks)
+        count, self._runs_in = len(self.chunk.tasks), running_here()
         if self._pace_s < 0 or not count:
             return
         pace = max((now - self.began_at) / count, 1e-6)
@@ -121,12 +140,40 @@ class Taker:
     @property
     def ahead(self) -> int:
         """How many tasks should be here before it asks for them."""
-        return self.room if self._pace_s >= 0 and self.room > 1 else 0
+        if self._pace_s < 0 or self.room <= 1:
+            return 0
+        return min(self.room, self.open.limit) if self.open.is_used else 2 * self.room - self.at_once
+
+    @property
+    def wanted(self) -> int:
+        """How many tasks are fetched for it while it waits."""
+        return min(self.room, self.allowed)
+
+    @property
+    def at_once(self) -> int:
+        """How many it gets in one chunk."""
+        if self._pace_s < 0:
+            return self.room
+        return min(max(int(self._chunk_s / self._pace_s), 1), self.wanted)
+
+    def come_back(self, now: float) -> None:
+        """It has begun all of its tasks, and wants more."""
+        tasks, self.chunk.tasks = (
+            self.chunk.tasks,
+            [],
+        )  # if their user has dropped one, nobody may keep it
+        if self._pace_s >= 0:
+            self.open.add(tasks)
+            if self.open.is_used:
+                self.allowed = self.open.room(self._runs_in, now)
 
     def give(self, tasks: list[Task]) -> None:
-        """Let it have these."""
+        """Let it have these. It is woken when the loop has sent what was written: from then on it may keep
+        the interpreter to itself."""
         self.chunk = Chunk(tasks)
-        self.tell()
+        arrived, self.arrived = self.arrived, None
+        if arrived is not None:
+            asyncio.get_running_loop().call_soon(arrived)
 
     def tell(self) -> None:
         """Wake it."""

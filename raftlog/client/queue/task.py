@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterable
+from asyncio import _get_running_loop, current_task
 from contextlib import suppress
+from threading import get_ident
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Protocol, Self
 
+import msgspec
+
 from raftlog.client.processing.output import ENDINGS, is_end
-from raftlog.errors import Closed, ConfigError, InvalidRecord, RecordTooLarge, SerializationError
+from raftlog.errors import Closed, ConfigError, InvalidRecord, RecordTooLarge, SerializationError, UnknownTask
+from raftlog.net.rpc_queues import NOTE_CHARS_MAX
+from raftlog.record.task_records import ID_HEADER, priority_of
 from raftlog.record.types import Record
 
-DUE_HEADER: Final = "task.due"
-"""Header of a delayed task: the time before which it is not to be done, in milliseconds since the epoch."""
 _ID: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,18})-(-?[0-9]{1,19})")
+
+
+class NoSuchId(UnknownTask, ConfigError):
+    """No task was put with this id, and ``put`` makes none like it."""
 
 
 class TaskId(NamedTuple):
@@ -36,7 +44,7 @@ class TaskId(NamedTuple):
         """
         found = _ID.fullmatch(given) if isinstance(given, str) else None
         if found is None:
-            raise ConfigError(f"{given!r} is no id of a task, as queue.put returns them")
+            raise NoSuchId(f"{given!r:.300} is no id of a task, as queue.put returns them, or not any more")
         return cls(*map(int, found.groups()))
 
 
@@ -47,6 +55,22 @@ class TaskDescription(NamedTuple):
     """"waiting", "running", "delayed" or "finished"."""
     failed: int
     """How often it has failed."""
+
+
+class TaskStatus(msgspec.Struct, frozen=True):
+    """What a task does, or what has become of it."""
+
+    state: str
+    """"waiting", "delayed" or "running"; then "done", "failed" or "cancelled". It is "finished" if these
+    cannot be told apart: the result has expired, or the queue keeps none."""
+    failed: int = 0
+    """How often it has failed, until it has ended."""
+    due_in: float = 0.0
+    """Seconds for which it is still delayed."""
+    progress: float | None = None
+    """From 0 to 1, as its worker has last said while it runs."""
+    note: str = ""
+    """What the worker has said with that; or why the task has failed."""
 
 
 class Held(NamedTuple):
@@ -74,6 +98,9 @@ class TaskEnds(Protocol):
     def raised(self, task: Task, error: Exception) -> None:
         """The work on it has raised this."""
 
+    def progressed(self, task: Task) -> None:
+        """It has noted how far it has come."""
+
     def dropped(self, task: Held) -> None:
         """Nobody has it any more, and nobody has said how it ended."""
 
@@ -100,16 +127,43 @@ class Task(Record, frozen=False, eq=False, weakref=True, gc=True):  # type: igno
     _owner: Any = None
     _raw: bytes | None = None
     """The value in the log, if ``value`` was made of it."""
+    _safe_until: float = math.inf
+    """Later its leader may take it back, unless that has heard that it begins."""
+    _entered_by: int = 0
+    """See :func:`running_here`."""
+    _progress: tuple[float, str] | None = None
 
     @property
     def id(self) -> str:
         """The id that ``put`` has returned."""
+        for name, value in self.headers:
+            if name == ID_HEADER and value:
+                return value.decode(errors="replace")
         return str(TaskId(self.partition, self.offset, self.timestamp_ms))
+
+    @property
+    def priority(self) -> int:
+        """The one with which it was put."""
+        return priority_of(self.headers)
 
     @property
     def attempt(self) -> int:
         """1 when the task is tried for the first time."""
         return self.failed + 1
+
+    def progress(self, fraction: float, note: str = "") -> None:
+        """Say how far the work has come, for :meth:`raftlog.Queue.inspect`. This does not wait.
+
+        Args:
+            fraction: from 0 to 1.
+            note: what it does now; the first 200 characters count.
+        """
+        if not isinstance(note, str) or not 0 <= fraction <= 1:
+            raise ConfigError(
+                f"progress is a number from 0 to 1 and a text, not {fraction!r} and {note!r:.100}"
+            )
+        self._progress = float(fraction), note[:NOTE_CHARS_MAX].encode(errors="replace").decode()
+        self._owner.progressed(self)
 
     def done(self, result: Any = None) -> None:
         """The task is finished. This does not wait; ``queue.flush()`` does.
@@ -146,6 +200,7 @@ class Task(Record, frozen=False, eq=False, weakref=True, gc=True):  # type: igno
         self._owner.give_back(self, delay, counts=False)
 
     def __enter__(self) -> Self:
+        self._entered_by = running_here()
         return self
 
     def __exit__(
@@ -171,7 +226,7 @@ class Task(Record, frozen=False, eq=False, weakref=True, gc=True):  # type: igno
         return not isinstance(error, ENDINGS)
 
     async def __aenter__(self) -> Self:
-        return self
+        return self.__enter__()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -211,9 +266,6 @@ class Task(Record, frozen=False, eq=False, weakref=True, gc=True):  # type: igno
         )
 
 
-def due_ms(headers: Iterable[tuple[str, bytes | None]]) -> int:
-    """When a task may be done; 0: at once. A header that is no number says nothing."""
-    for name, value in headers:
-        if name == DUE_HEADER and value is not None and value.isdigit() and len(value) < 19:
-            return int(value)
-    return 0
+def running_here() -> int:
+    """A number for the asyncio task that calls this, or else for the thread."""
+    return get_ident() if _get_running_loop() is None else id(current_task())

@@ -24,7 +24,7 @@ from raftlog.client.processing.source import POLL_S, Refused, Source, may_go_awa
 from raftlog.client.processing.transformer import Item, Transformer
 from raftlog.client.processing.work import Work
 from raftlog.client.queue.core import QueueCore
-from raftlog.client.queue.taker import Taker
+from raftlog.client.queue.taker import AHEAD_S, Taker
 from raftlog.client.queue.task import Task
 from raftlog.client.queue.worker import STUCK_S
 from raftlog.config import QueueConfig
@@ -67,7 +67,7 @@ class TaskSource:
         queue = self._queue = QueueCore(self._cluster, work.source[0], settings, call_soon)
         stack.push_async_callback(queue.close)
         self._view = await queue.open()  # not for ever: whoever runs this may want to stop it
-        self._taker = Taker(await queue.worker(), room_max=config.batch_records)
+        self._taker = Taker(await queue.worker(), room_max=config.batch_records, chunk_s=AHEAD_S)
         if work.until_end:
             described = await QueueAdmin(self._cluster).describe_queue(work.source[0], work.group)
             self._ends = {each.partition: each.end for each in described.partitions}

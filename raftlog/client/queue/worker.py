@@ -1,8 +1,9 @@
 """Takes tasks from the leaders of a topic's partitions, and hands them to the threads that work on them.
 
-Each of these has a :class:`Taker`, and gets its tasks in chunks: as many as it will begin within 50 ms, by
-the time that its last ones have taken. If one of them takes longer, those behind it go back. So short tasks
-cost few requests, and no long task keeps others waiting here while another process is idle.
+Each of these has a :class:`Taker`, and gets its tasks in chunks: as many as it will begin within 10 ms, by
+the time that its last ones have taken. Those for 50 ms are fetched at once. If one takes longer, those
+behind it go back. So short tasks cost few requests, and no long task keeps others waiting here while another
+process is idle.
 
 As long as a leader says that there is more, one leader is asked at a time. Otherwise a request waits at each
 of them. What comes beyond the need goes back at once. A worker that has tasks of a broker always has a
@@ -13,23 +14,37 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final, Protocol
 from weakref import ref
 
 from raftlog.client.cluster.cluster_client import LATE_ANSWER_S, ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.retry import BACKOFF
+from raftlog.client.queue.open_tasks import LOOK_S
+from raftlog.client.queue.reports import SAFE_S, Reports
 from raftlog.client.queue.taker import CHUNK_MAX, Chunk, Taker
-from raftlog.client.queue.task import Task, due_ms
-from raftlog.errors import Closed, CorruptBatch, NotLeader, RaftlogError, UnknownTopic, from_wire
+from raftlog.client.queue.task import Task
+from raftlog.config import QueueConfig
+from raftlog.errors import (
+    Closed,
+    CorruptBatch,
+    NeedsUpgrade,
+    NotLeader,
+    RaftlogError,
+    UnknownTopic,
+    from_wire,
+)
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_queues import HeldTasks, TakenTasks, TakeTasksRequest, TakeTasksResponse
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.runs import Runs
+from raftlog.record.task_records import due_ms, priority_of
 
 log = logging.getLogger("raftlog.client")
 
@@ -51,6 +66,7 @@ _REFRESH_S: Final = 0.05
 _SURPLUS_KEPT: Final = 10
 """So many times as many tasks as needed may stay here, while there are others for everybody."""
 _UNSETTLED_WARN: Final = 10_000
+_safe_until: Final = attrgetter("_safe_until")
 
 
 class Returns(Protocol):
@@ -107,10 +123,7 @@ class Worker:
     Args:
         cluster: the client.
         topic: whose records are the tasks.
-        group: of the queue.
-        attempts_max: a task is not begun more often.
-        limit_ms: tasks that are not finished after this time go to others; 0: there is no limit.
-        by_key: take one task of a key at a time.
+        config: the queue's settings.
         returns: takes what this process does not begin.
         owner: of the tasks.
         call_soon: runs a callback on the loop, from any thread.
@@ -120,11 +133,8 @@ class Worker:
         self,
         cluster: ClusterClient,
         topic: TopicView,
-        group: str,
+        config: QueueConfig,
         *,
-        attempts_max: int,
-        limit_ms: int,
-        by_key: bool,
         returns: Returns,
         owner: object,
         call_soon: Callable[..., object],
@@ -137,16 +147,25 @@ class Worker:
         """(partition, offset) -> what is held of a task that was returned, until its leader has noted it. A
         new leader must not hear that this worker has it: nobody would ever tell it the contrary."""
         self.call_soon = call_soon
-        self.chunk_max: Final = CHUNK_MAX if attempts_max > 1 else 1
-        """If this process dies, each task that it has will have had an attempt, begun or not. So it takes
-        none ahead that has only one."""
+        self._has_rate = bool(config.rate_limit or config.key_rate_limit)
+        self.chunk_max: Final = CHUNK_MAX if config.retries and not self._has_rate else 1
+        """If this process dies, each task of a chunk will have had an attempt, begun or not. So it takes
+        none ahead that has only one; nor if tasks have to begin when they are given out."""
+        self.takes_results = False
+        """Whether leaders take a result with the end of its task."""
         self.topic_id: Final = topic.topic_id
         self._cluster = cluster
         self._topic = topic
-        self._group = group
-        self._attempts_max = attempts_max
-        self._limit_ms = limit_ms
-        self._by_key = by_key
+        self._config = config
+        self._group = config.group
+        self._limit_ms = 0 if config.time_limit is None else max(int(config.time_limit * 1000), 1)
+        self.reports: Final = Reports(cluster, topic, config.group, self.id, self._limit_ms)
+        self._clock_s = cluster.runtime.clock_s
+        self._doubtful: set[Task] = set()
+        """Tasks for takers that wait, of which their leader is asked whether they are still this worker's."""
+        self._looks: asyncio.TimerHandle | None = None
+        """Looks whether takers may get tasks again that have too many open ones."""
+        self._expects_priorities = config.order == "priority"
         self._returns = returns
         self._owner = owner
         self._loop = asyncio.get_running_loop()
@@ -189,11 +208,24 @@ class Worker:
             taker.tell()
             return
         taker._worker = self  # it may come from that of a former topic
-        taker.chunk.tasks = []  # if their user has dropped one, nobody else may keep it
+        taker.come_back(self._loop.time())
+        if not taker.allowed and self._looks is None:
+            self._looks = self._loop.call_later(LOOK_S, self._look_at_open_tasks)
         self._takers[ref(taker)] = None
         self._waiting[taker] = None
         self._hand_out()
         self.update()
+
+    def _look_at_open_tasks(self) -> None:
+        self._looks = None
+        held_back = [taker for taker in self._waiting if not taker.allowed]
+        for taker in held_back:
+            taker.come_back(self._loop.time())
+        if any(taker.allowed for taker in held_back):
+            self._hand_out()
+            self.update()
+        if not all(taker.allowed for taker in held_back):
+            self._looks = self._loop.call_later(LOOK_S, self._look_at_open_tasks)
 
     def stop_asking(self, taker: Taker) -> None:
         """The taker does not wait any more."""
@@ -247,17 +279,47 @@ class Worker:
         for taker in list(self._waiting):
             if not ready:
                 return
-            count = min(taker.room, -(-len(ready) // len(self._waiting)))
+            count = min(taker.at_once, -(-len(ready) // len(self._waiting)))
             tasks: list[Task] = []
             while ready and len(tasks) < count:
                 task = ready.popleft()
                 if not task.is_lost:
                     tasks.append(task)
-            if tasks:
+            if tasks and min(map(_safe_until, tasks)) < self._clock_s():
+                if self._doubtful:
+                    ready.extendleft(reversed(tasks))
+                    return
+                self._keep([task for task in tasks if task._safe_until == math.inf])
+                self._doubtful.update(task for task in tasks if task._safe_until < math.inf)
+                self.reports.begin(tasks, self._confirmed)
+            elif tasks:
+                self.reports.begin(tasks, self._reported)
                 del self._waiting[taker]
                 taker.give(tasks)
                 if self._watch is None and (len(tasks) > 1 or ready):
                     self._watch = self._loop.call_later(STUCK_S, self._look_for_stuck)
+
+    def _reported(self, tasks: list[Task], refused: Runs | None) -> None:
+        if refused:
+            lost = [
+                task.offset for task in tasks if task.offset in refused and not (task.is_lost or task.is_over)
+            ]
+            self.lose(tasks[0].partition, Runs.of(lost))
+
+    def _confirmed(self, tasks: list[Task], refused: Runs | None) -> None:
+        """A leader has said which of these tasks are still this worker's."""
+        self._doubtful.difference_update(tasks)
+        if self._is_closed:
+            return
+        self._reported(tasks, refused)
+        if refused is None:
+            for task in tasks:
+                if not task.is_lost:
+                    self._returns.not_begun(task, 0)
+        self._keep(tasks)
+        self._hand_out()
+        self._give_back_surplus()
+        self.update()
 
     def _look_for_stuck(self) -> None:
         """Others get what waits here behind a long task."""
@@ -287,8 +349,8 @@ class Worker:
         that is not needed at once."""
         if self._is_full or self._is_stopped:
             return -len(self._ready)
-        wanted = sum(taker.room for taker in self._waiting)
-        return wanted + self._ahead() - len(self._ready)
+        wanted = sum(taker.wanted for taker in self._waiting)
+        return max(wanted - len(self._doubtful), 0) + self._ahead() - len(self._ready)
 
     def _ahead(self) -> int:
         if self._suspects or self._is_full or self._is_stopped:
@@ -331,7 +393,7 @@ class Worker:
         self._find_links()
         room = self._room()
         ahead = self._ahead()
-        wants = bool(self._waiting) or room > ahead // 2
+        wants = any(taker.allowed for taker in self._waiting) or room > ahead // 2
         now = self._loop.time()
         asked = self._choose(now) if wants and room > 0 else []
         for link in list(self._links.values()):
@@ -424,13 +486,20 @@ class Worker:
             wait_ms,
             self._limit_ms,
             [self._describe(each) for each in untold],
-            self._by_key,
+            self._config.order == "key",
+            self._config.order == "priority",
+            self._config.rate_limit or 0.0,
+            self._config.key_rate_limit or 0.0,
+            reports=True,
         )
         expected_s = wait_ms / 1000
         link.timer = self._loop.call_later(
             expected_s + LATE_ANSWER_S, self._is_late, link, self._loop.time() + expected_s + _LATE_S
         )
-        link.connection.ask(request, (), partial(self._answered, link, self._numbers))
+        link.connection.ask(request, (), partial(self._answered, link, self._numbers, self._clock_s()))
+        for partition in untold:
+            for task in filter(None, (find() for _, _, find in self.held[partition].values())):
+                self.reports.progress(task)
 
     def _is_late(self, link: _Link, ends_at: float) -> None:
         """A broker should have answered by now. Others need not wait for it, and may lead its partitions."""
@@ -458,6 +527,7 @@ class Worker:
         self,
         link: _Link,
         number: int,
+        asked_at: float,
         response: TakeTasksResponse | None,
         payload: memoryview | None,
         error: RaftlogError | None,
@@ -476,12 +546,22 @@ class Worker:
             assert response is not None, "an answer or an error"
             assert payload is not None, "an answer or an error"
             if any(row.partition >= len(self._topic.partitions) for row in response.partitions):
-                self._cluster.spawn(self._answered_by_new_partitions(link, response, payload))
+                self._cluster.spawn(self._answered_by_new_partitions(link, asked_at, response, payload))
                 return
             self._failures = 0
             for worker in response.gone:
                 self._returns.worker_lost(worker)
-            self._take_in(link, response, payload)
+            self.takes_results = response.takes_results
+            is_new = response.waited_ms >= 0
+            self._take_in(
+                link, response, payload, asked_at + response.waited_ms / 1000 + SAFE_S if is_new else math.inf
+            )
+            if not is_new and (self._has_rate or self._config.order == "priority"):
+                self.fail(
+                    NeedsUpgrade(
+                        f"broker {link.connection.peer.broker_id} knows no priorities and rate limits"
+                    )
+                )
             self._hand_out()
             self._give_back_surplus()
             if self._waiting:
@@ -493,7 +573,7 @@ class Worker:
             log.exception("queue %s of topic %s", self._group, self._topic.name)
 
     async def _answered_by_new_partitions(
-        self, link: _Link, response: TakeTasksResponse, payload: memoryview
+        self, link: _Link, asked_at: float, response: TakeTasksResponse, payload: memoryview
     ) -> None:
         """The topic has got more partitions, and their leader gives tasks out before this process knows."""
         count = 1 + max(row.partition for row in response.partitions)
@@ -502,9 +582,11 @@ class Worker:
                 return
             self._cluster.refresh_soon([self._topic.name])
             await asyncio.sleep(_REFRESH_S)
-        self._answered(link, -1, response, payload, None)
+        self._answered(link, -1, asked_at, response, payload, None)
 
-    def _take_in(self, link: _Link, response: TakeTasksResponse, payload: memoryview) -> None:
+    def _take_in(
+        self, link: _Link, response: TakeTasksResponse, payload: memoryview, safe_until: float
+    ) -> None:
         at = 0
         came = False
         for row in response.partitions:
@@ -518,7 +600,7 @@ class Worker:
                 came = True
                 if self._topic.partitions[row.partition].leader != link.connection.peer.broker_id:
                     self._cluster.refresh_soon([self._topic.name])  # it takes the end of the task
-                self._decode(row, payload[at : at + row.length])
+                self._decode(row, payload[at : at + row.length], safe_until)
                 link.told.add(row.partition)
             at += row.length
         if came or link.room:
@@ -526,7 +608,7 @@ class Worker:
             if not response.more:
                 link.empty_at = self._loop.time()
 
-    def _decode(self, row: TakenTasks, frames: memoryview) -> None:
+    def _decode(self, row: TakenTasks, frames: memoryview, safe_until: float) -> None:
         """Make tasks of the records that are this worker's."""
         mine, failed = Runs.unpack(row.tasks), dict(row.failed)
         found = self.held.setdefault(row.partition, {})
@@ -560,15 +642,17 @@ class Worker:
                     is_suspect=row.is_suspect,
                     _term=term,
                     _owner=self._owner,
+                    _safe_until=safe_until,
                 )
                 if offset in found:  # a former attempt, whose end the leader has not confirmed yet
                     self.lose(row.partition, Runs.of((offset,)))
                 found[offset] = term, times, ref(task)
                 self._suspects += times > 0
-                wait_ms = due_ms(record.headers) - now_ms if record.headers else 0
+                wait_ms = self._read_headers(task) - now_ms if record.headers else 0
                 if wait_ms > 0:
                     self._returns.not_begun(task, wait_ms)
-                elif times >= self._attempts_max:
+                elif times > self._config.retries:
+                    self.reports.begin([task], self._reported)
                     self._returns.worn_out(task)
                 else:
                     self._ready.append(task)
@@ -581,6 +665,13 @@ class Worker:
                 len(found),
                 self._topic.name,
             )
+
+    def _read_headers(self, task: Task) -> int:
+        """Returns when the task is due. Its leader has waited for that by a clock of its own."""
+        if not self._expects_priorities and priority_of(task.headers):
+            self._expects_priorities = True
+            log.warning('tasks of %s have priorities, which count only with order="priority"', task.topic)
+        return due_ms(task.headers)
 
     def lose(self, partition: int, tasks: Runs) -> None:
         """These are not this worker's any more."""
@@ -653,7 +744,8 @@ class Worker:
             return
         self._is_closed = True
         self._cluster.leaders_changed.pop(self._leaders_changed, None)
-        for timer in (self._pause, self._watch, self._asks_soon):
+        self.reports.close()
+        for timer in (self._pause, self._watch, self._asks_soon, self._looks):
             if timer is not None:
                 timer.cancel()
         self.fail(Closed("the queue is closed"))

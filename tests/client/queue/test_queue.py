@@ -323,6 +323,7 @@ def test_a_worker_that_dies_amid_its_transaction_holds_nobody_up(
             return [await queue.result(each) for each in ids]
 
     monkeypatch.setattr(outcomes, "_send", send_and_hang)
+    monkeypatch.setattr(core, "SMALL_RESULT_BYTES", 0)
     world.start("ann", double("ann"))
     world.until(lambda: bool(hung))
     world.start("bob", double("bob"))

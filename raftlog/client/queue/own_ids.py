@@ -1,0 +1,101 @@
+"""Tasks with an id of their caller's: each exists once, however often it is put.
+
+Such a task is the only batch of a producer whose id follows from the task's, so its partition takes it once.
+But it may be in another partition than it would get now, if the topic has got more or the key is another one.
+So all of them are asked first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from typing import Any, Final
+
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.queue.task import TaskId
+from raftlog.errors import ConfigError, InvalidRecord
+from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.net.rpc_queues import FindTaskRequest, FindTaskResponse
+from raftlog.record.codec import BatchBuilder
+from raftlog.record.partitioner import DefaultPartitioner
+from raftlog.record.task_records import ID_HEADER, OWN_ID_EPOCH, Headers
+
+ID_CHARS_MAX: Final = 200
+_MADE_BY_PUT: Final = re.compile(r"[0-9]{1,9}-[0-9]{1,18}-[0-9]{13}")
+
+
+def may_be_own(given: Any) -> bool:
+    """Whether a caller may give a task this id."""
+    return (
+        isinstance(given, str)
+        and 0 < len(given) <= ID_CHARS_MAX
+        and given.isprintable()
+        and not _MADE_BY_PUT.fullmatch(given)
+    )
+
+
+async def find_own(cluster: ClusterClient, topic: TopicView, task_id: str) -> TaskId | None:
+    """Where the task with this id is; None: no partition knows one."""
+    for partition, answer in enumerate(await _ask_all(cluster, topic, task_id, confirms=True)):
+        if answer.offset >= 0:
+            return TaskId(partition, answer.offset, answer.time_ms)
+    return None
+
+
+async def put_once(
+    cluster: ClusterClient, topic: TopicView, task_id: str, value: bytes | None, key: Any, headers: Headers
+) -> None:
+    """Write a task, unless there is one of this id.
+
+    Raises:
+        ConfigError: it is no id, or the partition has no room for it.
+        InvalidRecord, RecordTooLarge: there is no new task.
+        RequestTimeout, ConnectionLost: there may be one.
+    """
+    if not may_be_own(task_id):
+        raise ConfigError(
+            f"id={task_id!r:.300} is no text of 1 to {ID_CHARS_MAX} printable characters, or looks like "
+            "those that put makes"
+        )
+    if key is not None and not isinstance(key, bytes):
+        raise InvalidRecord(f"the key of a task is bytes, not {type(key).__name__}")
+    batch = BatchBuilder(1 << 20)
+    batch.append(cluster.runtime.wall_ms(), key, value, (*headers, (ID_HEADER, task_id.encode())))
+    answers = await _ask_all(cluster, topic, task_id, confirms=False)
+    if any(answer.offset >= 0 for answer in answers):
+        return
+    partitioner = DefaultPartitioner(cluster.runtime.random)
+    view = topic.partitions[partitioner.partition(task_id.encode() if key is None else key, len(answers))]
+    if answers[view.index].is_full:
+        raise ConfigError(
+            f"{topic.name}[{view.index}] has no room for a further id: it would forget one of a waiting task",
+            hint="let workers catch up, or add partitions",
+        )
+    request = ProduceRequest([ProducePartition(topic.topic_id, view.index)], counted=True)
+    payload = batch.finish().seal(_digest(task_id), OWN_ID_EPOCH, 0)
+    await cluster.call_leader(view, request, payload, timeout=CALL_TIMEOUT_S)
+
+
+async def _ask_all(
+    cluster: ClusterClient, topic: TopicView, task_id: str, *, confirms: bool
+) -> list[FindTaskResponse]:
+    digest = _digest(task_id)
+    asked = [
+        cluster.call_leader(
+            each, FindTaskRequest(topic.topic_id, each.index, digest, confirms), timeout=CALL_TIMEOUT_S
+        )
+        for each in topic.partitions
+    ]
+    answers: list[FindTaskResponse] = []
+    for each in await asyncio.gather(*asked, return_exceptions=True):
+        if isinstance(each, BaseException):
+            raise each
+        answers.append(each[0])
+    return answers
+
+
+def _digest(task_id: str) -> int:
+    return int.from_bytes(hashlib.sha256(task_id.encode()).digest()[:8]) >> 1

@@ -1,0 +1,83 @@
+"""Asks leaders what single tasks do. Thousands may wait for results, so their questions share requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
+from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
+from raftlog.client.queue.results import unknown_task
+from raftlog.client.queue.task import TaskId
+from raftlog.errors import Closed, RaftlogError
+from raftlog.net.rpc_queues import DescribeQueuesRequest, DescribeQueuesResponse, TaskRow
+
+_QUESTIONS_MAX: Final = 5_000
+"""So many tasks are in one question to a leader."""
+
+
+class Questions:
+    """Those about the tasks of one group.
+
+    Args:
+        cluster: the client.
+        group: of the queue.
+    """
+
+    def __init__(self, cluster: ClusterClient, group: str) -> None:
+        self._cluster = cluster
+        self._group = group
+        self._questions: dict[PartitionView, list[tuple[int, asyncio.Future[TaskRow]]]] = {}
+        """What is asked about tasks of a partition, while a request about others is under way."""
+
+    async def ask(self, topic: TopicView, task: TaskId) -> TaskRow:
+        """Ask the leader for a task."""
+        view = partition_of(topic, task.partition)
+        asked: asyncio.Future[TaskRow] = asyncio.get_running_loop().create_future()
+        if view not in self._questions:
+            self._questions[view] = []
+            self._cluster.spawn(self._ask_leader(view))
+        self._questions[view].append((task.offset, asked))
+        row = await asked
+        if not row.state:
+            raise unknown_task(task, topic.name)
+        return row
+
+    async def _ask_leader(self, view: PartitionView) -> None:
+        """Ask about all tasks of a partition that somebody asks for."""
+        now: list[tuple[int, asyncio.Future[TaskRow]]] = []
+        try:
+            while questions := self._questions[view]:
+                now, self._questions[view] = questions[:_QUESTIONS_MAX], questions[_QUESTIONS_MAX:]
+                rows = await self._describe_tasks(view, sorted({offset for offset, _ in now}))
+                for offset, asked in now:
+                    if not asked.done():
+                        asked.set_result(rows.get(offset) or TaskRow(view.index, offset, "", 0))
+        except RaftlogError as error:
+            self._refuse_questions(view, now, error)
+        except asyncio.CancelledError:
+            self._refuse_questions(view, now, Closed("the client is closed"))
+            raise
+        else:
+            del self._questions[view]
+
+    def _refuse_questions(
+        self, view: PartitionView, now: list[tuple[int, asyncio.Future[TaskRow]]], error: RaftlogError
+    ) -> None:
+        for _, asked in now + self._questions.pop(view):
+            if not asked.done():
+                asked.set_exception(error)
+
+    async def _describe_tasks(self, view: PartitionView, offsets: Sequence[int]) -> dict[int, TaskRow]:
+        """What the leader knows of these tasks; nothing if there is no queue."""
+        tasks = [(view.index, offset) for offset in offsets]
+        request = DescribeQueuesRequest([view.topic_id], [self._group], tasks)
+        deadline = asyncio.get_running_loop().time() + CALL_TIMEOUT_S
+        while True:
+            answer: DescribeQueuesResponse
+            answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
+            if answer.tasks or asyncio.get_running_loop().time() > deadline:
+                return {row.offset: row for row in answer.tasks}
+            await asyncio.sleep(0.05)  # the leader has just changed

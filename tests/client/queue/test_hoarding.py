@@ -1,0 +1,172 @@
+"""What a worker has not begun goes to others: when it is paused, and when it feeds a pool."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from raftlog.client.queue.open_tasks import BACKLOG_MIN
+from tests.client.queue.queue_world import TOPIC, QueueWorld, work
+
+
+@pytest.fixture
+def world():
+    with QueueWorld(3) as world:
+        yield world
+
+
+def fill(world, count):
+    async def put():
+        async with world.log("putter") as log, log.queue(TOPIC) as queue:
+            await queue.put_many([b"%d" % each for each in range(count)])
+
+    world.run(put(), "putter")
+
+
+def start(world, name, done, **options):
+    async def run():
+        async with world.log(name) as log:
+            await work(log, done, **options)
+
+    return world.start(name, run())
+
+
+def deliveries(world):
+    return world.replica(world.leader()).queues["workers"]
+
+
+def attempts(world):
+    return world.replica(world.leader()).machine.queues.queue("workers").returned
+
+
+@pytest.mark.parametrize("seconds", [0.006, 0.001])
+def test_a_paused_worker_keeps_only_what_it_has_begun(world, seconds):
+    fill(world, 300)
+    done = []
+    start(world, "ann", done, seconds=seconds)
+    world.until(lambda: len(done) >= 60 and deliveries(world).held > 0.06 / seconds)
+    world.loop.pause("ann")
+    ahead = deliveries(world).held
+    start(world, "bob", done)
+    world.loop.run_for(4)
+    assert 300 - len(done) <= max(0.01 / seconds, 1) < ahead / 4, "its tasks of 10 ms"
+    world.loop.resume("ann")
+    world.until(world.is_over)
+    assert Counter(Counter(done).values()) == {1: 300}
+    assert not attempts(world)
+
+
+def test_a_worker_that_is_paused_while_it_waits_keeps_nothing(world):
+    ann, bob = [], []
+    start(world, "ann", ann)
+    world.loop.run_for(1)
+    world.loop.pause("ann")
+    world.put(b"only")
+    assert deliveries(world).held == 1
+    start(world, "bob", bob, seconds=10)
+    world.loop.run_for(5)
+    world.loop.resume("ann")
+    world.until(world.is_over)
+    assert (ann, bob) == ([], [b"only"])
+
+
+def test_a_paused_worker_goes_on_with_what_nobody_has_taken(world):
+    done = []
+    start(world, "ann", done, seconds=10)
+    world.loop.run_for(1)
+    world.loop.pause("ann")
+    world.put(b"only")
+    world.loop.run_for(5)
+    assert deliveries(world).held == 0
+    world.loop.resume("ann")
+    world.loop.run_for(0.5)
+    start(world, "bob", done)
+    world.until(world.is_over)
+    world.loop.run_for(15)
+    assert done == [b"only"]
+
+
+def test_a_broker_that_stands_still_takes_nothing_from_who_has_begun(world):
+    done, leader = [], f"broker-{world.leader()}"
+    start(world, "ann", done, seconds=20)
+    world.loop.run_for(1)
+    start(world, "bob", done, seconds=20)
+    world.loop.run_for(1)
+    world.start("putter", put_one(world))
+    world.until(lambda: deliveries(world).held == 1)
+    for number in range(3):
+        world.loop.pause(f"broker-{number}")
+    world.loop.run_for(4)
+    for name in sorted((f"broker-{number}" for number in range(3)), key=leader.__ne__):
+        world.loop.resume(name)
+    world.loop.run_for(45)
+    assert done == [b"only"]
+
+
+async def put_one(world):
+    async with world.log("putter") as log, log.queue(TOPIC) as queue:
+        await queue.put(b"only")
+
+
+def test_a_killed_worker_has_had_no_attempt_at_what_it_had_only_fetched(world):
+    fill(world, 300)
+    done = []
+    start(world, "ann", done, seconds=0.006)
+    world.until(lambda: len(done) >= 60 and deliveries(world).held > 12)
+    world.kill("ann")
+    world.loop.run_for(2)
+    assert 1 <= len(attempts(world)) <= 6, "one ran, and the ends of the last 20 ms were not said"
+
+
+def start_pool(world, size, seconds):
+    done = []
+
+    async def handle(places, task):
+        async with places, task:
+            await asyncio.sleep(seconds)
+            done.append(task.value)
+
+    async def run():
+        places = asyncio.Semaphore(size)
+        async with world.log("pool") as log, log.queue(TOPIC) as queue, asyncio.TaskGroup() as group:
+            async for task in queue:
+                group.create_task(handle(places, task))
+
+    world.start("pool", run())
+    return done
+
+
+@pytest.mark.parametrize("size", [4, 100])
+def test_a_pool_takes_what_it_works_on_and_a_small_backlog(world, size):
+    fill(world, 2_000)
+    done = start_pool(world, size, 5.0)
+    for _ in range(4):
+        world.loop.run_for(4)
+        assert size <= deliveries(world).held <= 2 * size + 2 * BACKLOG_MIN
+    assert len(done) == 3 * size, "none of its places is idle"
+
+
+def test_a_pool_with_short_tasks_is_not_slowed_down(world):
+    fill(world, 2_000)
+    done = start_pool(world, 8, 0.002)
+    world.until(lambda: len(done) == 2_000, 1.0)
+
+
+@pytest.mark.parametrize("enters", [0, 1, 5_000])
+def test_a_program_that_collects_thousands_of_tasks_gets_them(world, enters):
+    fill(world, 3_000)
+
+    async def collect():
+        tasks = []
+        async with world.log("ann") as log, log.queue(TOPIC) as queue:
+            async for task in queue:
+                tasks.append(task.__enter__() if len(tasks) < enters else task)
+                if len(tasks) == 3_000:
+                    break
+            for task in tasks:
+                task.done()
+
+    world.run(collect(), "ann", seconds=2.0)
+    assert world.is_over()
