@@ -49,15 +49,15 @@ def test_as_many_replicas_as_there_is_work(cluster: LocalCluster, login: dict[st
     with cluster.log.queue("videos") as queue:
         queue.put_many([b"a", b"b", b"c"])
         late = queue.put(b"d", delay=3600)
-        until_wanted(policy, 2.0, context())
+        until_wanted(policy, 1.5, context())
+        assert queue.status(late) == "delayed"
         tasks: list[Task] = []
         while len(tasks) < 3:
             tasks += queue.take(3)
-        until("a worker has seen it", lambda: queue.take(timeout=0) or queue.status(late) == "delayed")
         until_wanted(policy, 1.5, context())
         until_wanted(policy, 4.0, context(requests=5))
         for task in tasks:
-            task.done(b"with a result, which is a transaction in the queue's topic")
+            task.done(bytes(100_000))  # a transaction, whose marker is in the queue's topic
         until_wanted(policy, 0, context())
 
 

@@ -273,7 +273,7 @@ def test_options_and_what_is_refused(configure: Configures) -> None:
         queue.get_task_status_sync("0-999-0")
     with pytest.raises(ConfigError, match="no id of a task"):
         queue.get_task_status_sync("4f0c")
-    assert queue.get_metrics_sync()["waiting"] == 3
+    assert queue.get_metrics_sync()["delayed"] == 3
     celery = CeleryAdapterConfig(broker_url="redis://", backend_url="redis://")
     for config, why in (
         (configure({"brokers": 3}), "brokers"),

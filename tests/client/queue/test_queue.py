@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from raftlog import serde
+from raftlog.broker.partitions import result_writer
+from raftlog.broker.requests.queue_rights import QueueRights
 from raftlog.client.queue import core, outcomes
 from raftlog.client.queue.task import Task
 from raftlog.errors import (
@@ -654,8 +656,11 @@ def test_a_task_whose_result_may_not_be_written_is_tried_again(
     world.put(b"a")
     attempts: list[int] = []
 
-    async def refuse(*_: Any) -> None:
+    def forbid(*_: Any) -> None:
         raise PermissionDenied("you may not write results")
+
+    async def refuse(*_: Any) -> None:
+        forbid()
 
     async def serve() -> None:
         async with world.log("ann") as log, log.queue(TOPIC) as queue:
@@ -666,15 +671,19 @@ def test_a_task_whose_result_may_not_be_written_is_tried_again(
 
     with monkeypatch.context() as patched:
         patched.setattr(outcomes, "_send", refuse)
+        patched.setattr(QueueRights, "check_write", forbid)
         world.start("ann", serve())
         world.until(lambda: len(attempts) == 2, 10)
     world.until(lambda: world.finished() == 1, 30)
     assert attempts == [1, 2, 3][: len(attempts)]
 
 
+@pytest.mark.parametrize("small_bytes", [0, 10_000], ids=["in transactions", "with their ends"])
 def test_results_that_cannot_be_written_now_do_not_pile_up(
-    world: QueueWorld, monkeypatch: pytest.MonkeyPatch
+    world: QueueWorld, monkeypatch: pytest.MonkeyPatch, small_bytes: int
 ) -> None:
+    monkeypatch.setattr(core, "SMALL_RESULT_BYTES", small_bytes)
+    monkeypatch.setattr(result_writer, "OUTBOX_BYTES_MAX", -1)
     monkeypatch.setattr(core, "RESULT_BYTES_MAX", 10_000)
     may_send, send = asyncio.Event(), outcomes._send
 
@@ -702,6 +711,7 @@ def test_results_that_cannot_be_written_now_do_not_pile_up(
     world.loop.run_for(20)
     assert 10 <= len(begun) < 100
     may_send.set()
+    monkeypatch.setattr(result_writer, "OUTBOX_BYTES_MAX", 1 << 20)
     world.until(world.is_over, 20)
     assert len(begun) == 500
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftlog.client.aio.consumer import Consumer
 from raftlog.client.queue import results
-from raftlog.client.queue.core import QueueCore
+from raftlog.client.queue.questions import Questions
 from raftlog.client.queue.task import TaskId
 from tests.client.queue.queue_world import TOPIC, QueueWorld
 
@@ -100,7 +100,7 @@ def test_a_clock_that_was_ahead_hides_no_result(world: QueueWorld, minutes: int)
 
 
 def test_thousands_at_once(world: QueueWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked = count_calls(monkeypatch, QueueCore, "_describe_tasks")
+    asked = count_calls(monkeypatch, Questions, "_describe_tasks")
     count = 2_000
 
     async def use() -> list[Any]:

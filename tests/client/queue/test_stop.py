@@ -28,6 +28,7 @@ def test_what_is_not_begun_goes_to_others_and_what_is_begun_can_end(world: Queue
             for _ in range(20):
                 (await anext(tasks)).done()
             running = await anext(tasks)
+            await asyncio.sleep(0.02)
             assert sum(map(len, queue._core._worker.held.values())) > 50, "it has fetched ahead"
             queue.stop()
             assert queue.is_stopped
