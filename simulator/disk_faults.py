@@ -155,9 +155,13 @@ class DiskFaults:
         self._perhaps_restart(broker_id)
 
     def _perhaps_restart(self, broker_id: int) -> None:
-        if self._random.random() < 0.5:
+        """With ``flush=interval`` that is like a power cut: nobody can tell what a damaged replica lacks."""
+        nemesis = self._nemesis
+        if self._random.random() < 0.5 and nemesis.may_cut_power(1):
             self._cluster.kill_broker(broker_id)
-            self._nemesis.start(broker_id)
+            if nemesis.profile.may_lose_acknowledged:
+                nemesis.mark_amnesiac(broker_id)
+            nemesis.start(broker_id)
 
     def _damage_last_write(self, broker_id: int) -> None:
         """All brokers end, or lose power and tear what they write. A bit flips in what one of them has synced

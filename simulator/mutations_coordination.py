@@ -94,7 +94,8 @@ COORDINATION: Final = (
         "raftlog.broker.coordinators.group_offsets",
         "if pending and (request.partitions is None or not pending.isdisjoint(keys)):",
         "if False:",
-        _FAR_APART,
+        # a worker stalls with its offsets staged: too long for a rebalance, and not for its transaction
+        _FAR_APART | {"pipeline": replace(_BUSY, timeout_ms=(10_000,), rebalance_timeout_ms=500, stall=0.3)},
     ),
     _planted(
         "offsets of an aborted transaction are committed",

@@ -18,6 +18,9 @@ from simulator.queue_workers import SLEEPER_S, QueueProfile
 _FAULTS: Final = ("client crash", "client pause", "isolate", "leader transfer", "kill")
 _BUSY: Final = QueueProfile(tasks=40, transactional=0.7, failures=0.1, aborted=0.3)
 _CALM: Final = QueueProfile(tasks=200, transactional=0.0, slow=1.0, failures=0.0, aborted=0.0, is_once=True)
+_RESULTS: Final = QueueProfile(
+    tasks=150, transactional=0.0, slow=1.0, failures=0.0, aborted=0.0, has_results=True
+)
 
 
 def _planted(
@@ -109,6 +112,22 @@ QUEUES: Final = (
         "        self.behind.update(Runs.of(behind))\n",
         "",
         replace(_BUSY, is_ordered=True),
+    ),
+    _planted(
+        "a new leader sends inherited results under an id of its own",
+        "raftlog.broker.partitions.result_writer",
+        "        self._inherited = len(outbox.results)\n",
+        "        self._inherited = 0\n",
+        _RESULTS,
+        ("leader transfer", "kill"),
+    ),
+    _planted(
+        "a leader takes inherited results for written",
+        "raftlog.broker.partitions.result_writer",
+        "        self._written = 0\n",
+        "        self._written = len(outbox.results)\n",
+        _RESULTS,
+        ("leader transfer", "kill"),
     ),
     _planted(
         "a task is given to two workers",

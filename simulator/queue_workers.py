@@ -5,7 +5,8 @@ members of a share group among them, which speak Kafka's protocol. Now and then 
 dies. At the end
 
 - each task whose ``put`` returned was done by a worker, was cancelled, or is a dead letter (*nothing lost*);
-- no output of a transaction is there twice (*finished once*);
+- no output of a transaction is there twice, and no result (*finished once*); where all workers have results,
+  each task has one;
 - no task of an aborted transaction was begun, and none that was cancelled before anybody had it;
 - a dead letter has had all of its attempts, those of the share group's brokers too;
 - the queue's start has reached the end of the log, over all markers.
@@ -35,6 +36,7 @@ from simulator.sim_cluster import SimCluster, broker_name
 
 TOPIC: Final = "jobs"
 OUT: Final = "jobs-out"
+RESULTS: Final = "jobs.results"
 GROUP: Final = "task-workers"
 SLEEPER_S: Final = 45.0
 """Long enough for the finished tasks behind one to be removed."""
@@ -75,6 +77,10 @@ class QueueProfile:
     """Nothing fails in this run, so no task may be begun twice."""
     sleeper_s: float = 0.0
     """The first task of each putter is due after so long, and holds back retention meanwhile."""
+    has_results: bool = False
+    """Workers without transactions end their tasks with results."""
+    turns: dict[str, Any] = field(default_factory=dict)
+    """Settings of the queue for priorities and rates."""
     settings: dict[str, Any] = field(default_factory=dict)
     """Of the topic."""
 
@@ -100,6 +106,11 @@ def draw_queue(seed: int) -> QueueProfile | None:
     )
     if not profile.is_ordered and random.Random(f"share group {seed}").random() < 0.5:
         return replace(profile, members=rng.randint(1, 2), buries=random.Random(f"dlq {seed}").random() < 0.5)
+    rng = random.Random(f"turns {seed}")
+    turns: list[dict[str, Any]] = [{}, {"rate_limit": 100}, {"key_rate_limit": 30}, {"order": "priority"}]
+    profile = replace(
+        profile, has_results=rng.random() < 0.7, turns=rng.choice(turns[:3] if profile.is_ordered else turns)
+    )
     has_sleeper = "retention_ms" in settings and random.Random(f"sleeper {seed}").random() < 0.5
     return replace(profile, sleeper_s=SLEEPER_S) if has_sleeper else profile
 
@@ -197,9 +208,30 @@ class QueueClients:
         for value, attempts in buried.items():
             if attempts < _ATTEMPTS_MAX:
                 raise Violation(f"queue: {value.decode()} was buried after {attempts} attempts")
+        if self._profile.has_results:
+            self._check_results()
         self.counts["tasks done"] += len(done)
         self.counts["dead letters"] += len(letters)
         self.counts["dead letters of the share group"] += len(buried)
+
+    def _check_results(self) -> None:
+        results = self._cluster.run(self._read_results(), node="queue-auditor", seconds=120.0)
+        twice = [place for place, count in results.items() if count > 1]
+        if twice:
+            raise Violation(f"queue: task {twice[0]} has two results")
+        missing = self._places.keys() - results.keys()
+        if missing and not (self._profile.transactional or self._profile.members):
+            raise Violation(f"queue: task {min(missing)} has no result, nor have {len(missing) - 1} others")
+        self.counts["results of tasks"] += len(results)
+
+    async def _read_results(self) -> Counter[tuple[int, ...]]:
+        """(partition, offset) of a task -> how many results it has."""
+        async with self._log("queue-auditor") as log:
+            if RESULTS not in await log.topics():
+                return Counter()
+            async with log.consumer(RESULTS) as consumer:
+                keys = [record.key or b"" async for record in consumer.records(until="end")]
+        return Counter(tuple(map(int, key.split(b"-"))) for key in keys)
 
     def _log(self, node: str) -> aio.Log:
         return aio.Log(self._cluster.bootstrap, lambda _: self._cluster.client(node))
@@ -237,7 +269,7 @@ class QueueClients:
     async def _fill(self, node: str) -> None:
         rng, profile = self._random, self._profile
         async with self._log(node) as log:
-            queue = log.queue(TOPIC, group=GROUP)
+            queue = self._open(log)
             producer = log.producer(transactional_id=node)
             if profile.sleeper_s:
                 with suppress(RaftlogError):
@@ -257,7 +289,10 @@ class QueueClients:
                         await self._put_and_cancel(queue, value, key)
                     else:
                         delay = 0 if profile.members else rng.choice([0, 0, 0, 0.5])
-                        partition, offset, *_ = (await queue.put(value, key, delay)).split("-")
+                        priority = rng.randint(-1, 2) if "order" in profile.turns else 0
+                        partition, offset, *_ = (await queue.put(value, key, delay, priority=priority)).split(
+                            "-"
+                        )
                         self._places[int(partition), int(offset)] = value
                         self._put.add(value)
                 except RaftlogError:
@@ -328,8 +363,8 @@ class QueueClients:
             await asyncio.sleep(rng.choice([0.001, 0.05]))
 
     def _open(self, log: aio.Log) -> aio.Queue:
-        order: Any = "key" if self._profile.is_ordered else "none"
-        return log.queue(TOPIC, group=GROUP, retries=_RETRIES, retry_delay=0.2, order=order)
+        turns: Any = {"order": "key" if self._profile.is_ordered else "none", **self._profile.turns}
+        return log.queue(TOPIC, group=GROUP, retries=_RETRIES, retry_delay=0.2, **turns)
 
     async def _work(self, node: str) -> None:
         """End each task by itself."""
@@ -341,6 +376,7 @@ class QueueClients:
                             async with task:
                                 await self._do(task)
                                 self._done.add(bytes(task.value))
+                                task.result = task.value if self._profile.has_results else None
                 except RaftlogError:
                     await asyncio.sleep(self._random.uniform(0.05, 0.5))
 
@@ -427,14 +463,16 @@ class QueueClients:
         """Whether all partitions have a leader that knows each offset of the queue to be finished."""
         leaders = {replica.log.spec.partition: replica.machine for replica in self._leaders()}
         return len(leaders) == self._profile.partitions and all(
-            GROUP in machine.queues.by_group and machine.queues.queue(GROUP).start == machine.next_offset
+            GROUP in machine.queues.by_group
+            and machine.queues.queue(GROUP).start == machine.next_offset
+            and not machine.queues.outbox.results
             for machine in leaders.values()
         )
 
     def _are_outputs_decided(self) -> bool:
         """Whether all transactions with outputs have ended. A killed worker's is open until it times out, and
         hides those behind it from readers."""
-        leaders = [replica.machine for replica in self._leaders(OUT)]
+        leaders = [replica.machine for topic in (OUT, RESULTS) for replica in self._leaders(topic)]
         return bool(leaders) and all(each.last_stable_offset == each.next_offset for each in leaders)
 
 
