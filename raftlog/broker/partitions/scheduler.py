@@ -33,7 +33,9 @@ _OWN_HEADERS: Final = frozenset({NAME_HEADER, TIME_HEADER, DUE_HEADER, ID_HEADER
 _LOOK_MS: Final = 5_000
 """How often the wall clock is read at least, because it may be set."""
 _AGAIN_MS: Final = 1_000
-_UNCOMMITTED_MAX: Final = 32
+_UNCOMMITTED_MAX: Final = 128
+_IN_TURN: Final = 16
+"""So many schedules are served before the loop does other things: a thousand may be due at midnight."""
 
 
 class _Plan(NamedTuple):
@@ -103,13 +105,16 @@ class Scheduler:
         while self._states:
             self._woken.clear()
             self._plans = {name: plan for name, plan in self._plans.items() if name in self._states}
+            served = 0
             for name in list(self._states):
                 state, plan, now_ms = self._states.get(name), self._plans.get(name), self._host.wall_ms()
                 if state is not None and not (
                     plan and plan.schedule is state.schedule and plan.looked_ms <= now_ms < plan.until_ms
                 ):
                     self._plans[name] = await self._put_due(state, now_ms)
-                    await asyncio.sleep(0)  # a thousand may be due at midnight
+                    served += 1
+                    if served % _IN_TURN == 0:
+                        await asyncio.sleep(0)
             now_ms = self._host.wall_ms()
             wait_ms = min([_LOOK_MS, *(plan.until_ms - now_ms for plan in self._plans.values())])
             with suppress(TimeoutError):

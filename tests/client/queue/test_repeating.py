@@ -112,16 +112,16 @@ def test_missed_tasks_are_made_up_for_as_each_schedule_says():
     with QueueWorld(1) as world:
         repeat(world, "skip", cron="0 * * * *", missed="skip")
         repeat(world, "once", cron="0 * * * *")
-        first_ms = repeat(world, "all", cron="0 * * * *", missed="all", missed_max=50).next_ms
+        first_ms = repeat(world, "all", cron="0 * * * *", missed="all", missed_max=150).next_ms
         world.cluster.kill_broker(0)
-        set_clocks(world, first_ms + 99 * HOUR + 5 * MINUTE - world.loop.wall_ms())
+        set_clocks(world, first_ms + 199 * HOUR + 5 * MINUTE - world.loop.wall_ms())
         for _ in range(2):
             world.restart_all()
             world.loop.run_for(3)
             records = world.read(TOPIC)
             assert times(records, "skip") == []
-            assert times(records, "once") == [first_ms + 99 * HOUR]
-            assert times(records, "all") == [first_ms + hours * HOUR for hours in range(50, 100)]
+            assert times(records, "once") == [first_ms + 199 * HOUR]
+            assert times(records, "all") == [first_ms + hours * HOUR for hours in range(50, 200)]
             world.cluster.kill_broker(0)
 
 
