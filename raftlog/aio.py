@@ -29,7 +29,7 @@ from typing import Any, Literal, Self, Unpack
 
 from raftlog.client import connect as clusters
 from raftlog.client.admin.groups import GroupMethods
-from raftlog.client.admin.queues import QueueMethods
+from raftlog.client.admin.queues import WORKERS, QueueMethods
 from raftlog.client.admin.schedules import ScheduleMethods
 from raftlog.client.admin.security import SecurityMethods
 from raftlog.client.admin.topics import TopicMethods
@@ -47,6 +47,7 @@ from raftlog.client.processing.process_loop import describe_work
 from raftlog.client.producer.core import ProducerCore
 from raftlog.client.queue.aio_queue import Queue
 from raftlog.client.queue.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
+from raftlog.client.queue.task_admin import TaskAdmin, TaskDetails, Unfinished
 from raftlog.client.queue.task_source import source_for
 from raftlog.client.runs import RETENTION_MS
 from raftlog.client.runs.aio_run import Run
@@ -253,6 +254,36 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         processing = Processing(self._connected(), work, fn, source_for)
         self._on_loop().handles.append(processing)
         return processing
+
+    async def tasks(
+        self,
+        topic: str,
+        group: str = WORKERS,
+        *,
+        state: Unfinished | None = None,
+        limit: int = 100,
+        after: str | None = None,
+    ) -> list[TaskDetails]:
+        """As :meth:`raftlog.Log.tasks`."""
+        return await TaskAdmin(self._cluster, topic, group).some(state, limit, after)
+
+    async def describe_task(
+        self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
+    ) -> TaskDetails:
+        """As :meth:`raftlog.Log.describe_task`."""
+        return await TaskAdmin(self._cluster, topic, group, source).one(task_id)
+
+    async def retry_task(
+        self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
+    ) -> str:
+        """As :meth:`raftlog.Log.retry_task`."""
+        return await TaskAdmin(self._cluster, topic, group, source).retry(task_id)
+
+    async def remove_task(
+        self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
+    ) -> bool:
+        """As :meth:`raftlog.Log.remove_task`."""
+        return await TaskAdmin(self._cluster, topic, group, source).remove(task_id)
 
     async def dead_letters(
         self, topic: str, *, source: str | None = None, limit: int = 100, after: str | None = None

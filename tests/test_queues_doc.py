@@ -42,15 +42,16 @@ def run_python(name, log, **names):
     exec(EXAMPLES[name], {"raftlog": raftlog, "log": log, **names})
 
 
-def run_commands(name, log, **instead):
+def run_command(log, *words):
+    session = Session(lambda _: Log(log.bootstrap), start=None, shutdown=None, plan=None)
+    result = CliRunner().invoke(app, words, obj=session)
+    assert result.exit_code == 0, (words, result.output)
+    return result.stdout
+
+
+def run_commands(name, log):
     """What each command prints."""
-    session, printed = Session(lambda _: Log(log.bootstrap), start=None, shutdown=None, plan=None), []
-    for line in EXAMPLES[name].splitlines():
-        words = [instead.get(each, each) for each in shlex.split(line, comments=True)[2:]]
-        result = CliRunner().invoke(app, words, obj=session)
-        assert result.exit_code == 0, (line, result.output)
-        printed.append(result.stdout)
-    return printed
+    return [run_command(log, *shlex.split(line, comments=True)[2:]) for line in EXAMPLES[name].splitlines()]
 
 
 def read(log, topic):
@@ -65,6 +66,22 @@ def test_schedules(log):
     assert re.search(r"hourly +every 1h +up to 24", listed)
     daily, sweep = log.describe_schedules("reports")
     assert (daily.value, json.loads(sweep.value)) == (b"sales", {"days": 30})
+
+
+def test_single_tasks(log):
+    with log.queue("videos") as queue:
+        queue.put(b"cat.mp4", delay=3600, id="cat-7")
+        listed, shown, _, retried = run_commands("task_commands", log)
+        assert re.search(r"cat-7 +delayed +0 .* cat.mp4", listed)
+        assert re.search(r"(?m)^state +delayed$", shown)
+        (task,) = queue.take(timeout=60)
+        assert (task.value, task.id) == (b"cat.mp4", retried.split()[-1])
+        task.done(b"\xffsmall")
+        queue.flush()
+        assert re.search(r"(?m)^result +.xffsmall$", run_command(log, "tasks", "show", "videos", task.id))
+        assert (
+            json.loads(run_command(log, "tasks", "show", "videos", "cat-7", "--json"))["state"] == "cancelled"
+        )
 
 
 def test_dead_letters(log):

@@ -26,7 +26,7 @@ def preview(given: bytes | str | None) -> str:
 
 def say_more(last_id: str) -> None:
     """Say that a list goes on."""
-    say(f"there are more: go on with --after {last_id}, or raise --limit")
+    say(f"there are more: raise --limit, or go on with --after and the last id, {last_id}")
 
 
 def print_details(

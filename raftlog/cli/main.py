@@ -35,6 +35,7 @@ from raftlog.cli import (
     schedules,
     security,
     status,
+    tasks,
     topics,
     transactions,
     users,
@@ -88,6 +89,7 @@ app.command("health")(health.health)
 app.add_typer(topics.app, name="topics")
 app.add_typer(groups.app, name="groups")
 app.add_typer(queues.app, name="queues")
+app.add_typer(tasks.app, name="tasks")
 app.add_typer(dead_letters.app, name="dead-letters")
 app.add_typer(schedules.app, name="schedules")
 app.add_typer(transactions.app, name="transactions")

@@ -17,6 +17,7 @@ from raftlog.client.admin.descriptions import (
     TopicDescription,
 )
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.queues import WORKERS
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.handle import leaving
 from raftlog.client.cluster.process_client import ProcessClient
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from raftlog.client.processing.work import Work
     from raftlog.client.queue.blocking import Queue
     from raftlog.client.queue.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
+    from raftlog.client.queue.task_admin import TaskAdmin, TaskDetails, Unfinished
     from raftlog.client.runs.blocking import Run
     from raftlog.client.sync.consumer import Consumer
     from raftlog.client.sync.producer import Producer
@@ -313,6 +315,70 @@ class Log(BlockingMethods):
         run = Run(self, client, name, serde or json, retention_ms)
         client.handles.add(run)
         return run
+
+    # -- single tasks ----------------------------------------------------------------------------------------
+
+    def tasks(
+        self,
+        topic: str,
+        group: str = WORKERS,
+        *,
+        state: Unfinished | None = None,
+        limit: int = 100,
+        after: str | None = None,
+    ) -> list[TaskDetails]:
+        """List the tasks of a queue that have not ended, by partition and the oldest first. This reads the
+        topic from the oldest of them on, until it has enough.
+
+        Args:
+            topic: the queue's.
+            group: of its workers.
+            state: only those that are "waiting", "delayed" or "running".
+            limit: at most so many.
+            after: the id of the last one of an earlier list.
+
+        Raises:
+            ConfigError, UnknownTopic, UnknownQueue, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._tasks(topic, group, None).some(state, limit, after))
+
+    def describe_task(
+        self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
+    ) -> TaskDetails:
+        """Describe any task: its record and its state, and its progress, result or dead letter.
+
+        Args:
+            topic: the queue's.
+            task_id: as ``put`` has returned it.
+            group: of the queue's workers.
+            source: as for :meth:`dead_letters`.
+
+        Raises:
+            UnknownTask, UnknownTopic, UnknownQueue, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._tasks(topic, group, source).one(task_id))
+
+    def retry_task(self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None) -> str:
+        """Put a task that has ended again, and return the id of the new one. If it has failed, this retries
+        its dead letter, which can be done once; otherwise each call puts one. As :meth:`describe_task`.
+
+        Raises:
+            ConfigError: it has not ended.
+            UnknownTask: there is no such task, or its record or its dead letter is gone.
+        """
+        return self._call(self._tasks(topic, group, source).retry(task_id))
+
+    def remove_task(
+        self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
+    ) -> bool:
+        """Cancel a task that has not ended, or remove the dead letter of one that has failed. Returns False
+        if there was neither to do. As :meth:`describe_task`."""
+        return self._call(self._tasks(topic, group, source).remove(task_id))
+
+    def _tasks(self, topic: str, group: str, source: str | None) -> TaskAdmin:
+        from raftlog.client.queue.task_admin import TaskAdmin
+
+        return TaskAdmin(self._connected().cluster, topic, group, source)
 
     # -- dead letters ----------------------------------------------------------------------------------------
 

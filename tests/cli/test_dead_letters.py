@@ -33,7 +33,7 @@ def test_letters_of_any_bytes_are_listed_shown_retried_and_removed(run, cluster)
     assert ok(letters("show", "0:1")).count("lines") == 100
     assert json.loads(ok(letters("show", "0:0", "--json")))["value"] == {"base64": "/xtbMkpbcmVkXQ=="}
     first = letters("list", "--limit", "2", "--quiet")
-    assert (first.stdout.split(), "--after 0:1" in first.stderr) == (["0:0", "0:1"], True)
+    assert (first.stdout.split(), "id, 0:1" in first.stderr) == (["0:0", "0:1"], True)
 
     assert letters("retry").exit_code == letters("remove", "0:0", "--all").exit_code == 2
     assert "dead letter 0:0 is task 0-0-" in ok(letters("retry", "0:0"))

@@ -23,7 +23,7 @@ from raftlog.client.producer.core import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.errors import InvalidRecord, RaftlogError, RecordTooLarge
 from raftlog.names import name_with_ending
 from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.task_records import DUE_HEADER
+from raftlog.record.task_records import DUE_HEADER, ID_HEADER
 from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")
@@ -191,8 +191,11 @@ def why_dead(letter: Record) -> dict[str, str]:
 
 
 def revived(letter: Record) -> Output:
-    """The record that has become this dead letter, for the topic from which it came. It is due at once."""
+    """The record that has become this dead letter, for the topic from which it came. As a task it is a new
+    one: it is due at once, and its caller's id goes on naming the old one."""
     headers = tuple(
-        each for each in letter.headers if not each[0].startswith("dead.") and each[0] != DUE_HEADER
+        each
+        for each in letter.headers
+        if not each[0].startswith("dead.") and each[0] not in (DUE_HEADER, ID_HEADER)
     )
     return Output(letter.value, letter.key, headers=headers, timestamp_ms=letter.timestamp_ms)

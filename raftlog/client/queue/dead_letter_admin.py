@@ -29,7 +29,7 @@ from raftlog.client.processing.work import Output
 from raftlog.client.producer.delivery import Delivery
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
 from raftlog.client.queue.core import id_of_put
-from raftlog.client.queue.looking import Page, QueuePartition, present_topic, record_at
+from raftlog.client.queue.looking import Page, QueuePartition, id_of, present_topic, record_at
 from raftlog.client.queue.outcomes import TRANSACTION_TIMEOUT_MS, wait_for_outcome
 from raftlog.client.queue.task import TaskId
 from raftlog.config import ProducerConfig
@@ -47,8 +47,6 @@ from raftlog.names import validate_topic_name
 from raftlog.net.rpc import OFFSET_LATEST
 from raftlog.net.rpc_queues import (
     NO_WORKER,
-    OPEN,
-    AlterQueueRequest,
     SettledTasks,
     SettleTasksRequest,
     transactional_id_of,
@@ -62,6 +60,8 @@ _ID: Final = re.compile(r"([0-9]{1,9}):([0-9]{1,18})")
 _PATIENCE_S: Final = 4 * TRANSACTION_TIMEOUT_MS / 1000
 """Letters that a killed process was retrying are free again when its transaction has timed out."""
 _CLOSE_S: Final = 5.0
+_CLOCKS_MS: Final = 5_000
+"""The time in an id may be that of a broker, and not the record's."""
 _NOT_DEAD: Final = "there is no such dead letter, or it was retried or removed"
 
 
@@ -110,7 +110,7 @@ class DeadLetterAdmin:
             raise ConfigError(f"the dead letters of {topic!r} are not in its own topic")
         self._cluster = cluster
         self._topic = validate_topic_name(topic)
-        self._source = topic_for(topic) if source is None else source
+        self.source: Final = topic_for(topic) if source is None else source
         self._is_named = source is not None
         self._group = revive_group(topic)
         self._revived_below: dict[int, int] = {}
@@ -132,11 +132,13 @@ class DeadLetterAdmin:
         """See :meth:`raftlog.Log.describe_dead_letter`."""
         found = await self._find(await self._partitions(), _parse(letter_id))
         if found is None:
-            raise UnknownTask(f"{letter_id} of {self._source!r}: {_NOT_DEAD}")
+            raise UnknownTask(f"{letter_id} of {self.source!r}: {_NOT_DEAD}")
         return _describe(found)
 
-    async def of_task(self, task: TaskId, group: str) -> DeadLetter | None:
-        """The letter that a task has become; None: it is not among those that are dead."""
+    async def of_task(self, task: TaskId, group: str, record: Record | None) -> DeadLetter | None:
+        """The letter that a task has become; None: it is not among those that are dead. ``record``: the
+        task's, if it is still there."""
+        put_ms = task.time_ms - _CLOCKS_MS if record is None else record.timestamp_ms
         wanted = self._topic, group, task.partition, task.offset
         async with aclosing(self._pages(await self._partitions(), None)) as pages:
             async for _, page in pages:
@@ -144,7 +146,7 @@ class DeadLetterAdmin:
                     why = why_dead(letter)
                     # a deleted topic of this name had the same offsets
                     if (why.get("topic"), why.get("group"), *(_place(why) or ())) == wanted and (
-                        letter.timestamp_ms >= task.time_ms
+                        letter.timestamp_ms >= put_ms
                     ):
                         return _describe(letter)
         return None
@@ -152,10 +154,10 @@ class DeadLetterAdmin:
     async def _partitions(self) -> list[QueuePartition]:
         """Those of the letters. Their topic is created with the first one."""
         await present_topic(self._cluster, self._topic)
-        if not (self._is_named or await exists(self._cluster, self._source)):
+        if not (self._is_named or await exists(self._cluster, self.source)):
             return []
-        views = (await present_topic(self._cluster, self._source)).partitions
-        places = [(self._source, each.index) for each in views]
+        views = (await present_topic(self._cluster, self.source)).partitions
+        places = [(self.source, each.index) for each in views]
         offsets = await GroupAdmin(self._cluster).committed(self._group, places, CALL_TIMEOUT_S)
         self._revived_below = {index: offset for (_, index), offset in offsets.items()}
         return [QueuePartition(self._cluster, each, self._group) for each in views]
@@ -208,8 +210,7 @@ class DeadLetterAdmin:
         consumer group says, whose offsets expire."""
         for partition in partitions:
             view = partition.view
-            request = AlterQueueRequest(view.topic_id, view.index, self._group, OPEN, keeps=False)
-            await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
+            await partition.open()
             if below := self._revived_below.get(view.index, 0):
                 end = await OffsetFinder(self._cluster).find(view, OFFSET_LATEST)
                 await self._settle(partition, Runs([(0, min(below, end))] if end else ()))
@@ -330,7 +331,7 @@ def _describe(letter: Record) -> DeadLetter:
     place, attempts = _place(why), why.get("attempts", "")
     return DeadLetter(
         _id(letter.partition, letter.offset),
-        None if place is None else str(TaskId(*place, letter.timestamp_ms)),
+        None if place is None else id_of(letter, place),
         why.get("topic"),
         why.get("group"),
         int(attempts) if re.fullmatch("[0-9]{1,18}", attempts) else None,

@@ -10,14 +10,23 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.client.queue.task import TaskId
 from raftlog.errors import InvalidTopic, OffsetOutOfRange
 from raftlog.names import validate_topic_name
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
-from raftlog.net.rpc_queues import FINISHED, DescribeQueuesRequest, DescribeQueuesResponse, TaskRow
+from raftlog.net.rpc_queues import (
+    FINISHED,
+    OPEN,
+    AlterQueueRequest,
+    DescribeQueuesRequest,
+    DescribeQueuesResponse,
+    TaskRow,
+)
 from raftlog.record.batch import TRANSACTIONAL, BatchHeader
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.runs import Runs
+from raftlog.record.task_records import ID_HEADER
 from raftlog.record.types import Record
 
 PAGE_RECORDS: Final = 2_000
@@ -78,6 +87,14 @@ async def _read(
     return records, end
 
 
+def id_of(record: Record, place: tuple[int, int] | None = None) -> str:
+    """The id that ``put`` has returned for a task; ``place``: where it was, if this is its dead letter."""
+    own = dict(record.headers).get(ID_HEADER)
+    if own:
+        return own.decode(errors="replace")
+    return str(TaskId(*(place or (record.partition, record.offset)), record.timestamp_ms))
+
+
 class QueuePartition:
     """A queue in one partition, from outside.
 
@@ -91,6 +108,11 @@ class QueuePartition:
         self.view: Final = view
         self._cluster = cluster
         self._group = group
+
+    async def open(self) -> None:
+        """Make sure that there is such a queue. A new one keeps no records from retention."""
+        request = AlterQueueRequest(self.view.topic_id, self.view.index, self._group, OPEN, keeps=False)
+        await self._cluster.call_leader(self.view, request, timeout=CALL_TIMEOUT_S)
 
     async def rows(self, offsets: Sequence[int]) -> dict[int, TaskRow]:
         """What the leader knows of these tasks; nothing if there is no such queue."""

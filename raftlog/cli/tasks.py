@@ -1,0 +1,140 @@
+"""``raftlog tasks``: lists, shows, retries and removes single tasks of a queue."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, cast
+
+import typer
+
+from raftlog.cli.details import AfterOption, LimitOption, preview, print_details, say_more
+from raftlog.cli.format import json_of
+from raftlog.cli.names import QuietOption, print_names
+from raftlog.cli.queues import FromOption, GroupOption, TopicArgument
+from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json
+from raftlog.cli.tables import Table
+from raftlog.cli.times import say_time
+from raftlog.errors import ConfigError
+
+if TYPE_CHECKING:
+    from raftlog.client.queue.task_admin import TaskDetails, Unfinished
+
+app = typer.Typer(help="List, show, retry and remove single tasks.", no_args_is_help=True)
+
+IdArgument = Annotated[str, typer.Argument(metavar="ID", help="Of the task, as put has returned it.")]
+
+
+@app.command("list")
+def list_tasks(
+    ctx: typer.Context,
+    topic: TopicArgument,
+    state: Annotated[
+        str | None, typer.Option("--state", metavar="waiting|delayed|running", help="Only these.")
+    ] = None,
+    group: GroupOption = "workers",
+    limit: LimitOption = 100,
+    after: AfterOption = None,
+    cluster: ClusterOption = "default",
+    quiet: QuietOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """List the tasks that have not ended, by partition and the oldest first. `raftlog dead-letters` has those
+    that have failed for good."""
+    with connected(ctx, cluster) as log:
+        found = log.tasks(topic, group, state=cast("Unfinished | None", state), limit=limit + 1, after=after)
+    tasks = found[:limit]
+    if quiet:
+        print_names(each.id for each in tasks)
+    elif as_json:
+        print_json(json_of(tasks))
+    else:
+        rows = Table(
+            *("task", "state", "failed", "due", "progress", "value"),
+            right=frozenset({"failed"}),
+            names=("value", "progress"),
+            spare=("due", "failed"),
+        )
+        for each in tasks:
+            due, progress = _time(each.due_ms) or "-", preview(_progress(each))
+            rows.add_row(each.id, each.state, str(each.failed), due, progress, preview(each.value))
+        console().print(rows, markup=False)
+    if len(found) > limit:
+        say_more(tasks[-1].id)
+
+
+@app.command()
+def show(
+    ctx: typer.Context,
+    topic: TopicArgument,
+    task_id: IdArgument,
+    group: GroupOption = "workers",
+    source: FromOption = None,
+    cluster: ClusterOption = "default",
+    as_json: JsonOption = False,
+) -> None:
+    """Show a task: its state, its progress, its result or why it has failed, its headers and its value."""
+    with connected(ctx, cluster) as log:
+        task = log.describe_task(topic, task_id, group, source=source)
+    if as_json:
+        print_json(json_of(task))
+        return
+    facts = {
+        "task": task.id,
+        "state": task.state,
+        "put at": _time(task.timestamp_ms) or "unknown: its record was removed",
+        "due at": _time(task.due_ms),
+        "failed attempts": task.failed,
+        "progress": _progress(task),
+        "result": task.result,
+        "reason": task.reason,
+        "dead letter": task.letter,
+    }
+    print_details(facts, task.key, task.headers, task.value)
+
+
+@app.command()
+def retry(
+    ctx: typer.Context,
+    topic: TopicArgument,
+    task_id: IdArgument,
+    group: GroupOption = "workers",
+    source: FromOption = None,
+    cluster: ClusterOption = "default",
+    as_json: JsonOption = False,
+) -> None:
+    """Put a task that has ended again, as a new one. If it has failed, its dead letter is retried, once."""
+    with connected(ctx, cluster) as log:
+        new_id = log.retry_task(topic, task_id, group, source=source)
+    if as_json:
+        print_json({"task": new_id})
+    else:
+        console().print(f"task {task_id} is put again, as {new_id}", markup=False)
+
+
+@app.command()
+def remove(
+    ctx: typer.Context,
+    topic: TopicArgument,
+    task_id: IdArgument,
+    group: GroupOption = "workers",
+    source: FromOption = None,
+    cluster: ClusterOption = "default",
+    as_json: JsonOption = False,
+) -> None:
+    """Cancel a task that has not ended, or remove the dead letter of one that has failed."""
+    with connected(ctx, cluster) as log:
+        if not log.remove_task(topic, task_id, group, source=source):
+            raise ConfigError(
+                f"task {task_id!r} has ended, and has no dead letter: there is nothing to remove"
+            )
+    if as_json:
+        print_json({"task": task_id})
+    else:
+        console().print(f"task {task_id} is removed", markup=False)
+
+
+def _time(ms: int | None) -> str | None:
+    return None if ms is None else say_time(ms)
+
+
+def _progress(task: TaskDetails) -> str | None:
+    return None if task.progress is None else f"{task.progress:.0%} {task.note or ''}".rstrip()

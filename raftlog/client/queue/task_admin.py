@@ -1,0 +1,213 @@
+"""The tasks of a queue, one by one: look at them, retry them, remove them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from contextlib import aclosing, asynccontextmanager, suppress
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from raftlog.client.admin.queues import QueueAdmin
+from raftlog.client.aio.producer import Producer
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.consumer.offsets import check_count
+from raftlog.client.processing.dead_letters import revived
+from raftlog.client.queue.core import PUT_SETTINGS, QueueCore, id_of_put
+from raftlog.client.queue.dead_letter_admin import DeadLetterAdmin, LetterOutcome
+from raftlog.client.queue.looking import QueuePartition, id_of, present_topic, record_at
+from raftlog.client.queue.results import unknown_task
+from raftlog.client.queue.task import TaskId
+from raftlog.config import QueueConfig
+from raftlog.errors import ConfigError, PermissionDenied, UnknownPartition, UnknownTask
+from raftlog.net.rpc_queues import DELAYED, FINISHED, RUNNING, WAITING, TaskRow
+from raftlog.record.task_records import due_ms
+from raftlog.record.types import Headers, Record
+
+Unfinished: TypeAlias = Literal["waiting", "delayed", "running"]
+
+_UNFINISHED: Final = WAITING, DELAYED, RUNNING
+_DONE: Final = "done"
+_FAILED: Final = "failed"
+
+
+class TaskDetails(msgspec.Struct, frozen=True):
+    """A task, and what has become of it. Times are milliseconds since the epoch."""
+
+    id: str
+    state: str
+    """As :meth:`raftlog.Queue.inspect` has it."""
+    failed: int | None = None
+    """How many attempts have failed. Once it has ended, only its dead letter knows that."""
+    due_ms: int | None = None
+    """Until when it is delayed."""
+    progress: float | None = None
+    note: str | None = None
+    """What its worker has said of its progress."""
+    result: bytes | None = None
+    reason: str | None = None
+    """Why it has failed for good."""
+    letter: str | None = None
+    """The id of its dead letter, unless that was retried or removed, or the user may not see it."""
+    timestamp_ms: int | None = None
+    """When it was put. None: its record was removed, and so key, value and headers are not known."""
+    key: bytes | None = None
+    value: bytes | None = None
+    headers: Headers = ()
+
+
+class _Onlooker(QueueCore):
+    """A queue as it is. Opening it neither creates it, nor lets it keep records."""
+
+    async def _begin_in(self, partitions: Iterable[PartitionView]) -> None:
+        """Workers do that."""
+
+    async def place_of(self, task_id: str) -> TaskId:
+        """Where the task of any id is."""
+        try:
+            return await self._find(task_id)
+        except UnknownPartition as error:
+            raise unknown_task(TaskId.parse(task_id), self.topic) from error
+
+    async def has_results(self) -> bool:
+        """Whether there is a topic of results. Without one, nobody can tell how a task has ended."""
+        return await self._result_topic.exists()
+
+
+class TaskAdmin:
+    """The tasks of one queue.
+
+    Args:
+        cluster: the client on whose event loop this runs.
+        topic: the queue's.
+        group: of its workers.
+        source: the topic of its dead letters; None: the usual one.
+    """
+
+    def __init__(self, cluster: ClusterClient, topic: str, group: str, source: str | None = None) -> None:
+        self._cluster = cluster
+        self._topic = topic
+        self._config = QueueConfig(group=group)
+        self._letters = DeadLetterAdmin(cluster, topic, source)
+
+    @asynccontextmanager
+    async def _opened(self) -> AsyncIterator[tuple[_Onlooker, list[QueuePartition]]]:
+        cluster, group = self._cluster, self._config.group
+        view = await present_topic(cluster, self._topic)
+        partitions = [QueuePartition(cluster, each, group) for each in view.partitions]
+        if not await partitions[0].rows([0]):
+            await QueueAdmin(cluster).describe_queue(self._topic, group)  # raises if there is none
+        queue = _Onlooker(cluster, self._topic, self._config, asyncio.get_running_loop().call_soon_threadsafe)
+        try:
+            yield queue, partitions
+        finally:
+            await queue.close()
+
+    async def some(self, state: Unfinished | None, limit: int, after: str | None) -> list[TaskDetails]:
+        """See :meth:`raftlog.Log.tasks`."""
+        check_count(limit, "limit")
+        if state is not None and state not in _UNFINISHED:
+            raise ConfigError(
+                f"the state {state!r} is none of waiting, delayed and running",
+                hint="tasks that have failed for good are among the dead letters",
+            )
+        found: list[TaskDetails] = []
+        async with self._opened() as (queue, partitions):
+            last = TaskId(0, -1, 0) if after is None else await queue.place_of(after)
+            for index, partition in enumerate(partitions[last.partition :], last.partition):
+                async with aclosing(
+                    partition.pages(last.offset + 1 if index == last.partition else 0)
+                ) as pages:
+                    async for page in pages:
+                        tasks = (self._unfinished(record, row) for record, row in page.unfinished)
+                        found += [each for each in tasks if state in (None, each.state)]
+                        if len(found) >= limit:
+                            return found[:limit]
+        return found
+
+    def _unfinished(self, record: Record, row: TaskRow | None) -> TaskDetails:
+        """A leader knows that a task is delayed only when it has come to it, so its header counts, too."""
+        row = row or TaskRow(record.partition, record.offset, WAITING, 0)
+        now_ms = self._cluster.runtime.wall_ms()
+        due = due_ms(record.headers)
+        due = due if due > now_ms and not row.failed else now_ms + row.due_in_ms
+        state = DELAYED if row.state == WAITING and due > now_ms else row.state
+        progress, note = row.progress or (None, "")
+        details = TaskDetails(
+            id_of(record), state, row.failed, due if state == DELAYED else None, progress, note or None
+        )
+        return _with_record(details, record)
+
+    async def one(self, task_id: str) -> TaskDetails:
+        """See :meth:`raftlog.Log.describe_task`."""
+        async with self._opened() as (queue, partitions):
+            return await self._describe(queue, partitions, task_id)
+
+    async def _describe(
+        self, queue: _Onlooker, partitions: list[QueuePartition], task_id: str
+    ) -> TaskDetails:
+        task = await queue.place_of(task_id)
+        if task.partition >= len(partitions):
+            raise unknown_task(task, self._topic)
+        partition = partitions[task.partition]
+        record = await record_at(self._cluster, partition.view, task.offset)
+        row = (await partition.rows([task.offset])).get(task.offset)
+        if row is None or row.state != FINISHED:
+            if record is None:
+                raise unknown_task(task, self._topic)
+            return self._unfinished(record, row)
+        details = TaskDetails(task_id, FINISHED)
+        if await queue.has_results():
+            status = await queue.inspect(task_id)
+            result = await queue.result(task_id) if status.state == _DONE else None
+            details = TaskDetails(task_id, status.state, result=result, reason=status.note or None)
+        if details.result is None:  # a queue that keeps no results has dead letters even so
+            with suppress(PermissionDenied):
+                letter = await self._letters.of_task(task, self._config.group, record)
+                if letter is not None:
+                    details = TaskDetails(
+                        task_id, _FAILED, letter.attempts, reason=letter.reason, letter=letter.id
+                    )
+        return details if record is None else _with_record(details, record)
+
+    async def retry(self, task_id: str) -> str:
+        """See :meth:`raftlog.Log.retry_task`."""
+        task = await self.one(task_id)
+        if task.state in _UNFINISHED:
+            raise ConfigError(
+                f"task {task_id!r} has not ended: it is {task.state}",
+                hint="to put it anew at once, remove it first",
+            )
+        if task.state == _FAILED:
+            outcome = await self._finish_letter(task, retry=True)
+            if outcome.task is None:
+                raise UnknownTask(f"task {task_id!r} has failed, and is not put again: {outcome.refusal}")
+            return outcome.task
+        if task.timestamp_ms is None:
+            raise UnknownTask(f"task {task_id!r} cannot be put again: its record was removed")
+        again = revived(Record(self._topic, 0, 0, task.timestamp_ms, task.key, task.value, task.headers))
+        async with Producer(self._cluster, PUT_SETTINGS) as producer:
+            return id_of_put(await (await producer.send(self._topic, again.value, again.key, again.headers)))
+
+    async def remove(self, task_id: str) -> bool:
+        """See :meth:`raftlog.Log.remove_task`."""
+        async with self._opened() as (queue, partitions):
+            task = await self._describe(queue, partitions, task_id)
+            if task.state in _UNFINISHED:
+                await partitions[(await queue.place_of(task_id)).partition].open()
+                return await queue.cancel(task_id)
+        return (await self._finish_letter(task, retry=False)).refusal is None
+
+    async def _finish_letter(self, task: TaskDetails, *, retry: bool) -> LetterOutcome:
+        if task.letter is None:
+            why = f"its dead letter was retried or removed, or is not to be seen in {self._letters.source!r}"
+            return LetterOutcome("", refusal=why)
+        return (await self._letters.finish([task.letter], retry=retry))[0]
+
+
+def _with_record(details: TaskDetails, record: Record) -> TaskDetails:
+    return msgspec.structs.replace(
+        details, timestamp_ms=record.timestamp_ms, key=record.key, value=record.value, headers=record.headers
+    )
