@@ -61,7 +61,15 @@ def work(
     dead_letters: Annotated[
         str | None, _setting("TOPIC", "For tasks that fail for good. Default: the queue's name and .dead.")
     ] = None,
-    order: Annotated[str | None, _setting("none|key", "key: one task of a key at a time.")] = None,
+    order: Annotated[
+        str | None,
+        _setting("none|key|priority", "key: one task of a key at a time. priority: higher ones first."),
+    ] = None,
+    rate_limit: Annotated[
+        float | None, _setting("N", "So many tasks begin in a second, at all workers together.")
+    ] = None,
+    key_rate_limit: Annotated[float | None, _setting("N", "The same for the tasks of each key.")] = None,
+    results: Annotated[str | None, _setting("keep|none", "none: there is no topic of results.")] = None,
     cluster: ClusterOption = "default",
 ) -> None:
     """Call a function for each task of a queue. If it raises, the task is tried again.
