@@ -12,7 +12,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -24,11 +23,10 @@ from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResu
 from raftlog.client.log import Log
 from raftlog.client.queue.blocking import Queue
 from raftlog.client.queue.running import TELL_S
-from raftlog.client.queue.task import TaskId
-from raftlog.config import DAY_MS
-from raftlog.errors import ConfigError, RequestTimeout, TaskCancelled, TaskFailed, UnknownTask
+from raftlog.client.queue.task import TaskStatus
+from raftlog.errors import ConfigError, RequestTimeout, TaskCancelled, TaskFailed
 from raftlog.names import validate_topic_name
-from raftlog.net.rpc_queues import FINISHED, RUNNING
+from raftlog.net.rpc_queues import RUNNING
 from raftlog.serve.consumer import Consumer, Handler
 from raftlog.serve.messages import TASK_HEADER, decode, encode_call
 from raftlog.serve.settings import TaskQueueConfig
@@ -41,6 +39,7 @@ RETRIES_MAX: Final = 1000
 """Stands for ``max_retries=None``."""
 RESULT_S: Final = 2.0
 """A status does not wait longer for a result. If a replica was killed amid a transaction, some come late."""
+_NOT_ENDED: Final = ("waiting", "delayed", "running")
 _CONCURRENCY: Final = 5
 """As Serve's ``max_ongoing_requests`` by default."""
 _THREADS: Final = 16
@@ -112,6 +111,9 @@ class TaskQueue(TaskProcessorAdapter):
             self._config.queue_name,
             group=self._settings.group,
             order=self._settings.order,
+            rate_limit=self._settings.rate_limit,
+            key_rate_limit=self._settings.key_rate_limit,
+            results=self._settings.results,
             time_limit=self._settings.time_limit,
             retries=max(self._retries, LOST_WORKERS_MAX),
             dead_letters=self._config.failed_task_queue_name,
@@ -156,48 +158,57 @@ class TaskQueue(TaskProcessorAdapter):
             args: a list of what JSON can hold.
             kwargs: the same by names.
             options: ``countdown``, seconds before which it does not begin, or ``eta``, the time; ``key``, a
-                text, for ``order="key"``.
+                text, for ``order="key"``; ``priority``, from -100 to 100, for ``order="priority"``;
+                ``task_id``, a text of your own: a second task of that id is not added.
 
         Raises:
             TypeError: there is another option, or an argument has a wrong type.
+            ConfigError: an option has a wrong value, or there is a priority that the queue would ignore.
             SerializationError: an argument cannot be written as JSON.
             DeliveryTimeout: no broker has acknowledged it. There may be a task.
         """
         value = encode_call(task_name, args, kwargs)
         key = options.pop("key", None)
         delay = _delay(options.pop("countdown", None), options.pop("eta", None))
+        priority, task_id = options.pop("priority", None) or 0, options.pop("task_id", None)
         if options:
             raise TypeError(f"tasks of raftlog have no option {', '.join(map(repr, sorted(options)))}")
+        if priority and self._settings.order != "priority":
+            raise ConfigError(f'priority={priority!r} needs "order": "priority" in adapter_config')
         headers = [(TASK_HEADER, task_name.encode())]
-        task_id = self._queue.put(value, key.encode() if isinstance(key, str) else key, delay, headers)
+        key = key.encode() if isinstance(key, str) else key
+        task_id = self._queue.put(value, key, delay, headers, priority=priority, id=task_id)
         return TaskResult(id=task_id, status="PENDING", created_at=time.time(), result=None)
 
     def get_task_status_sync(self, task_id: str) -> TaskResult:
         """Return what is known of a task. Its ``status`` is one of Celery's: PENDING, STARTED (with
-        ``track_started``), RETRY, SUCCESS, FAILURE or REVOKED. ``result`` is what its handler has returned,
-        or an exception.
+        ``track_started``), RETRY, SUCCESS, FAILURE or REVOKED; with ``results="none"`` the last three are
+        FINISHED. ``result`` is what its handler has returned, or an exception.
 
         Raises:
             ConfigError, UnknownTask: there is no such task, or its result has expired.
         """
-        found = self._queue.describe(task_id)
-        if found.state == FINISHED:
-            with suppress(RequestTimeout):  # it cannot be read yet
-                return self._result(task_id)
-        status = "RETRY" if found.failed else "PENDING"
-        if found.state == RUNNING and self._settings.track_started:
+        try:
+            found = self._queue.inspect(task_id, RESULT_S)
+            if found.state not in _NOT_ENDED:
+                return self._ended(task_id, found)
+            state, failed = found.state, found.failed
+        except RequestTimeout:  # its result cannot be read yet; or brokers are away, and this says so
+            state, failed = self._queue.describe(task_id)
+        status = "RETRY" if failed else "PENDING"
+        if state == RUNNING and self._settings.track_started:
             status = "STARTED"
         return TaskResult(id=task_id, status=status, result=None)
 
-    def _result(self, task_id: str) -> TaskResult:
-        try:
-            value = self._queue.result(task_id, timeout=RESULT_S)
-        except TaskFailed as error:
-            return TaskResult(id=task_id, status="FAILURE", result=TaskFailed(error.reason, hint=""))
-        except TaskCancelled as error:
-            return TaskResult(id=task_id, status="REVOKED", result=error)
-        if value is None and TaskId.parse(task_id).time_ms < time.time() * 1000 - DAY_MS:
-            raise UnknownTask(f"task {task_id!r} has ended, and its result has expired")
+    def _ended(self, task_id: str, found: TaskStatus) -> TaskResult:
+        if self._settings.results == "none":
+            return TaskResult(id=task_id, status="FINISHED", result=None)
+        if found.state == "failed":
+            return TaskResult(id=task_id, status="FAILURE", result=TaskFailed(found.note, hint=""))
+        if found.state == "cancelled":
+            cancelled = TaskCancelled(f"task {task_id!r} was cancelled")
+            return TaskResult(id=task_id, status="REVOKED", result=cancelled)
+        value = self._queue.result(task_id, timeout=RESULT_S)  # raises if it has expired
         return TaskResult(id=task_id, status="SUCCESS", result=None if value is None else decode(value))
 
     def cancel_task_sync(self, task_id: str) -> None:

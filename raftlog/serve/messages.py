@@ -15,6 +15,7 @@ import msgspec
 
 from raftlog.client.queue.task import TaskId
 from raftlog.errors import DeserializationError, RaftlogError, SerializationError
+from raftlog.record.task_records import ID_HEADER
 from raftlog.record.types import Record
 
 TASK_HEADER: Final = "task"
@@ -109,6 +110,7 @@ def decode_call(task: Record) -> Call:
     why = headers.get(f"{_DEAD}error")
     if why is None:
         return call
-    task_id = str(TaskId(place[0], place[1], task.timestamp_ms))
+    own_id = (headers.get(ID_HEADER) or b"").decode(errors="replace")
+    task_id = own_id or str(TaskId(place[0], place[1], task.timestamp_ms))
     text = why.decode(errors="replace")
     return Call(name, [task_id, text.partition(": ")[2] or text, str(call.args), str(call.kwargs), text], {})

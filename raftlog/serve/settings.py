@@ -25,8 +25,15 @@ class TaskQueueConfig(Settings):
     """The same: how long finished tasks stay readable. Others stay until they are finished."""
     group: str = "workers"
     """Each task goes to one replica of each group."""
-    order: Literal["none", "key"] = "none"
-    """key: one task of a key at a time, in the order in which they were enqueued."""
+    order: Literal["none", "key", "priority"] = "none"
+    """key: one task of a key at a time, in the order in which they were enqueued. priority: those that were
+    enqueued with a higher one first."""
+    rate_limit: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
+    """So many tasks begin in a second, at all replicas together."""
+    key_rate_limit: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
+    """The same for the tasks of each key."""
+    results: Literal["keep", "none"] = "keep"
+    """none: nothing is kept of what tasks have come to, and the status of all that have ended is FINISHED."""
     time_limit: Annotated[float, Field(gt=0)] | None = None
     """Seconds after which a task counts as failed and another replica gets it. An ``async`` handler is
     cancelled then. None: a replica has its tasks for as long as it lives."""

@@ -21,7 +21,8 @@ with warnings.catch_warnings():
 
 from raftlog.client.log import Log
 from raftlog.errors import ConfigError, SerializationError, TaskCancelled, UnknownTask
-from raftlog.serve import TaskQueue, consumer
+from raftlog.serve import TaskQueue, adapter, consumer
+from raftlog.serve.messages import decode_call
 from raftlog.testing.local_cluster import LocalCluster
 
 
@@ -258,13 +259,71 @@ def test_no_more_at_a_time_than_serve_allows(configure: Configures) -> None:
     assert most == 3
 
 
+def test_priorities_and_own_ids(configure: Configures, log: Log) -> None:
+    calls: list[str] = []
+
+    class Videos:
+        @task_handler
+        def render(self, name: str) -> str:
+            calls.append(name)
+            assert name != "broken"
+            return name
+
+    config = configure({"order": "priority", "partitions": 1}, max_retries=0)
+    queue = instantiate_adapter_from_config(config)
+    for name, priority in (("low", -1), ("broken", None), ("high", 9), ("high", 9)):
+        assert queue.enqueue_task_sync("render", [name], priority=priority, task_id=name).id == name
+    with Replica(config, Videos, concurrency=1):
+        assert [ended(queue, name).result for name in ("high", "low")] == ["high", "low"]
+        assert ended(queue, "broken").status == "FAILURE"
+    assert calls == ["high", "broken", "low"]
+    with log.consumer(f"{config.queue_name}.dead") as letters:
+        assert decode_call(next(letters.records(until="end"))).args[0] == "broken"
+
+
+@pytest.mark.parametrize("limit", ["rate_limit", "key_rate_limit"])
+def test_rate_limits_and_no_results(configure: Configures, log: Log, limit: str) -> None:
+    class Videos:
+        @task_handler
+        def render(self) -> str:
+            return "unwanted"
+
+    config = configure({limit: 1e-5, "results": "none", "partitions": 1}, queue_name=limit)
+    queue = instantiate_adapter_from_config(config)
+    first, second = (queue.enqueue_task_sync("render", key="ann").id for _ in range(2))
+    with Replica(config, Videos):
+        until("one has ended", lambda: queue.get_task_status_sync(first).status == "FINISHED")
+    assert queue.get_task_status_sync(second).status == "PENDING"
+    assert f"{limit}.results" not in log.topics()
+
+
+def test_a_status_does_not_wait_for_results_that_cannot_be_read_yet(
+    configure: Configures, log: Log, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = configure({"partitions": 1})
+    queue = instantiate_adapter_from_config(config)
+    task_id = queue.enqueue_task_sync("render").id
+    with log.queue(config.queue_name) as plain, log.producer(transactional_id="stuck") as producer:
+        plain.create()
+        with producer.transaction() as txn, monkeypatch.context() as patch:
+            txn.send(f"{config.queue_name}.results", b"", b"other")
+            producer.flush()
+            plain.take()[0].done(b"7")
+            plain.flush()
+            patch.setattr(adapter, "RESULT_S", 0.2)
+            assert queue.get_task_status_sync(task_id).status == "PENDING"
+    assert ended(queue, task_id).result == 7
+
+
 def test_options_and_what_is_refused(configure: Configures) -> None:
     queue = instantiate_adapter_from_config(configure())
     later = datetime.now(UTC) + timedelta(hours=1)
     for options in ({"countdown": 3600}, {"eta": later}, {"eta": later.replace(tzinfo=None)}):
         assert queue.enqueue_task_sync("render", **options).status == "PENDING"
-    with pytest.raises(TypeError, match="no option 'expires', 'priority'"):
-        queue.enqueue_task_sync("render", priority=3, expires=5)
+    with pytest.raises(TypeError, match="no option 'expires', 'link'"):
+        queue.enqueue_task_sync("render", link=3, expires=5)
+    with pytest.raises(ConfigError, match='needs "order": "priority"'):
+        queue.enqueue_task_sync("render", priority=3)
     with pytest.raises(TypeError, match="args of task 'render' is a list or tuple, not str"):
         queue.enqueue_task_sync("render", "cat")
     with pytest.raises(SerializationError, match="an argument of task 'render'"):

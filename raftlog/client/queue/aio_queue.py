@@ -176,10 +176,10 @@ class Queue(Handle):
         self._check_open()
         return await self._core.describe(task_id)
 
-    async def inspect(self, task_id: str) -> TaskStatus:
+    async def inspect(self, task_id: str, timeout: float | None = None) -> TaskStatus:
         """As :meth:`raftlog.Queue.inspect`."""
         self._check_open()
-        return await self._core.inspect(task_id)
+        return await inspect_within(self._core, task_id, timeout)
 
     async def cancel(self, task_id: str) -> bool:
         """As :meth:`raftlog.Queue.cancel`."""
@@ -275,6 +275,23 @@ async def flush_within(core: QueueCore, timeout: float | None) -> None:
         if isinstance(error, RequestTimeout):
             raise
         raise RequestTimeout(f"ends of tasks are still under way after {timeout:g} s") from None
+
+
+async def inspect_within(core: QueueCore, task_id: str, timeout: float | None) -> TaskStatus:
+    """Inspect a task.
+
+    Raises:
+        RequestTimeout: that takes longer than so many seconds.
+    """
+    try:
+        async with asyncio.timeout(check_timeout(timeout)):
+            return await core.inspect(task_id)
+    except TimeoutError as error:
+        if isinstance(error, RequestTimeout):
+            raise
+        raise RequestTimeout(
+            f"the state of task {task_id!r} is not known after {timeout:g} s", indeterminate=False
+        ) from None
 
 
 def not_ended(task_id: str, timeout: float | None) -> RequestTimeout:

@@ -17,7 +17,7 @@ from raftlog.client.cluster.io_handle import IoHandle
 from raftlog.client.cluster.process_client import Connects, ProcessClient
 from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
 from raftlog.client.consumer.offsets import check_count, check_timeout
-from raftlog.client.queue.aio_queue import ANSWER_S, flush_within, not_ended
+from raftlog.client.queue.aio_queue import ANSWER_S, flush_within, inspect_within, not_ended
 from raftlog.client.queue.core import PUT_SETTINGS, QueueCore, id_of_put, ids_of_put
 from raftlog.client.queue.running import STOP_S, THREADS, check_work
 from raftlog.client.queue.taker import Taker
@@ -285,14 +285,20 @@ class Queue(IoHandle[QueueCore]):
         self._check_open()
         return self._io.call(self._core.describe(task_id))
 
-    def inspect(self, task_id: str) -> TaskStatus:
+    def inspect(self, task_id: str, timeout: float | None = None) -> TaskStatus:
         """What a task does, how far it has come, or how it has ended. This does not wait for its end.
+
+        Args:
+            task_id: what :meth:`put` has returned.
+            timeout: seconds; None: as long as it takes. If a worker was killed amid a transaction, how later
+                tasks have ended is known only when that is over.
 
         Raises:
             UnknownTask, ConfigError: there is no task of that id.
+            RequestTimeout: it is not known in time.
         """
         self._check_open()
-        return self._io.call(self._core.inspect(task_id))
+        return self._io.call(inspect_within(self._core, task_id, timeout))
 
     def cancel(self, task_id: str) -> bool:
         """Finish a task before it is done. Nobody begins it any more; a worker that has it already learns
