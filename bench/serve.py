@@ -1,10 +1,11 @@
-"""Ray Serve's tasks: the same application with raftlog's adapter and with Celery's.
+"""Ray Serve's tasks: the same application with raftlog's adapter, with Celery's, and with one for NATS.
 
 Its handler writes eight bytes to a file: how long ago the task was enqueued.
 
     python bench/serve.py [--tasks N] [--waits N] [--only NAME]... [--json PATH]
 
-Celery needs `pip install 'celery[redis]'` and redis-server on the PATH.
+Celery needs `pip install 'celery[redis]'` and redis-server on the PATH. NATS needs what `make bench`
+installs.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from typing import Any, Final
 from _ray import CLUSTER, own_cluster, own_ray, wait_until
 from _report import arguments, console, machine, percentile, show, write
 from contenders.base import Unavailable
+from nats_adapter import with_nats
 from queues import PAUSE_S, SECONDS, WAIT_S, Redis
 from ray import serve
 from ray.serve.schema import CeleryAdapterConfig, TaskProcessorConfig
@@ -139,6 +141,7 @@ def measure(config: Config, tasks: int, waits: int) -> dict[str, float]:
 
 SYSTEMS: Final[dict[str, Callable[[], Any]]] = {
     "raftlog": with_raftlog,
+    "nats, synced": with_nats,
     "celery, redis synced": lambda: with_celery("always"),
     "celery, redis synced each second": lambda: with_celery("everysec"),
 }
