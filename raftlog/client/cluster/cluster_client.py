@@ -594,12 +594,11 @@ class ClusterClient:
         """Run a coroutine in the background on which deliveries depend. The end of an event loop cancels all
         of its tasks before producers have delivered their last records, so a cancelled coroutine is started
         again."""
+        self.if_cut_off(self.spawn(work()), lambda: self.keep_running(work))
 
-        def ended(task: asyncio.Task[None]) -> None:
-            if task.cancelled() and not self._closed:
-                self.keep_running(work)
-
-        self.spawn(work()).add_done_callback(ended)
+    def if_cut_off(self, task: asyncio.Task[None], again: Callable[[], object]) -> None:
+        """Call ``again`` if the task is cancelled before this client is closed; see :meth:`keep_running`."""
+        task.add_done_callback(lambda _: again() if task.cancelled() and not self._closed else None)
 
     async def close(self) -> None:
         """Close what depends on this, deliver the records of producers that are not closed, then close the

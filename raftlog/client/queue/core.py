@@ -541,7 +541,7 @@ class QueueCore:
         if self._result_topic.is_known:
             self._send_result(task, value)
         else:
-            self._spawn(self._create_and_send_result(task, value))
+            self._spawn(self._create_and_send_result, task, value)
 
     def _send_result(self, task: Task, value: bytes) -> None:
         assert self._worker is not None, "a task has a worker"
@@ -557,7 +557,7 @@ class QueueCore:
     def result_refused(self, task: Task, value: bytes) -> None:
         """See :class:`~raftlog.client.queue.outcomes.EndingTasks`. A transaction writes it."""
         if not self._result_topic.is_known:
-            self._spawn(self._create_and_send_result(task, value))
+            self._spawn(self._create_and_send_result, task, value)
             return
         outputs = [self._result_topic.output(_id_of(task), DONE, value)]
         self._write(task, outputs, partial(self._refit_result, task, outputs))
@@ -603,7 +603,7 @@ class QueueCore:
         return await self._letter_and_result(task, error)
 
     def _begin_dead_letter(self, error: BaseException, topic: str | None, task: Task) -> None:
-        self._spawn(self._write_dead_letter(task, error, topic))
+        self._spawn(self._write_dead_letter, task, error, topic)
 
     async def _write_dead_letter(self, task: Task, error: BaseException, topic: str | None) -> None:
         try:
@@ -671,8 +671,9 @@ class QueueCore:
         if isinstance(error, PermissionDenied):
             self._refusal = error
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        running = self._cluster.spawn(work)
+    def _spawn(self, work: Callable[..., Coroutine[Any, Any, None]], *args: Any) -> None:
+        running = self._cluster.spawn(work(*args))
+        self._cluster.if_cut_off(running, partial(self._spawn, work, *args))
         self._busy.add(running)
         running.add_done_callback(self._busy.discard)
 
@@ -740,7 +741,7 @@ class QueueCore:
 
     def worker_lost(self, worker: str) -> None:
         """See :class:`~raftlog.client.queue.worker.Returns`."""
-        self._spawn(self._abort(transactional_id_of(self.config.group, worker)))
+        self._spawn(self._abort, transactional_id_of(self.config.group, worker))
 
     async def _abort(self, transactional_id: str) -> None:
         """End the transaction of a lost worker, which would hold up the results of others until it times

@@ -409,12 +409,18 @@ class TransactionalEnds:
         self._producer: Producer | None = None
         self._waiting: list[Written] = []
         self._running: asyncio.Task[None] | None = None
+        self._is_stopped = False
 
     def add(self, written: Written) -> None:
         """End these tasks soon."""
         self._waiting.append(written)
-        if self._running is None:
-            self._running = self._cluster.spawn(self._run())
+        self._start()
+
+    def _start(self) -> None:
+        if self._running is None or self._running.done():
+            self._running = None if self._is_stopped else self._cluster.spawn(self._run())
+            if self._running is not None:
+                self._cluster.if_cut_off(self._running, self._start)
 
     async def flush(self) -> None:
         """Wait until all that was added is committed or refused."""
@@ -435,6 +441,7 @@ class TransactionalEnds:
 
     async def stop(self) -> None:
         """End for good. What is not committed by now is given up."""
+        self._is_stopped = True
         if self._running is not None:
             self._running.cancel()
         await self.close()
@@ -446,6 +453,9 @@ class TransactionalEnds:
                 batch = self._next_batch()
                 try:
                     await self._write(batch)
+                except asyncio.CancelledError:  # the loop ends: the next run writes them
+                    self._waiting = batch + self._waiting
+                    raise
                 except RaftlogError as error:
                     self._waiting = batch + self._waiting
                     if error.fatal:

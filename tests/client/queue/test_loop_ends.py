@@ -1,0 +1,49 @@
+"""``asyncio.run`` cancels all tasks at its end. How a queue's tasks have ended arrives all the same."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+
+from raftlog import aio
+from raftlog.client.log import Log
+from raftlog.testing import LocalCluster
+
+ENDS = {
+    "plain": (lambda task: task.done(), "done"),
+    "result": (lambda task: task.done(b"small"), "done"),
+    "large": (lambda task: task.done(bytes(500_000)), "done"),
+    "dead": (lambda task: task.fail("no"), "failed"),
+}
+MOMENTS = {
+    "at-once": lambda core: True,
+    "prepared": lambda core: core._ends is not None,
+    "begun": lambda core: core._ends is not None and core._ends._producer is not None,
+}
+
+
+@pytest.fixture(scope="module")
+def log() -> Iterator[Log]:
+    with LocalCluster(brokers=1) as cluster:
+        yield cluster.log
+
+
+@pytest.mark.parametrize(
+    ("end", "moment"), [*((end, "at-once") for end in ENDS), ("large", "prepared"), ("dead", "begun")]
+)
+def test_a_program_that_closes_nothing_delivers(log: Log, end: str, moment: str) -> None:
+    topic, (finish, state) = f"{end}-{moment}", ENDS[end]
+
+    async def main() -> None:
+        queue = aio.Log(log.bootstrap).queue(topic)
+        finish(*await queue.take())
+        while not MOMENTS[moment](queue._core):  # noqa: ASYNC110  it looks in each turn of the loop
+            await asyncio.sleep(0)
+
+    log.create_topic(topic)
+    with log.queue(topic) as queue:
+        task_id = queue.put(b"cat.mp4")
+        asyncio.run(main())
+        assert queue.inspect(task_id).state == state
