@@ -68,8 +68,10 @@ LIFE: Final = (
     _bug(
         "every error doubles the patience of a broker that starts",
         "broker.metadata.metadata_service",
-        'logger.debug("broker %d may have old metadata: %s", self._host.broker_id, error)',
-        "patience_s = min(2 * patience_s, _ANSWER_MAX_S)",
+        'old metadata: %s", self._host.broker_id, error)\n                await self._pause()\n',
+        'old metadata: %s", self._host.broker_id, error)\n'
+        "                patience_s = min(2 * patience_s, _ANSWER_MAX_S)\n"
+        "                await asyncio.sleep(_RETRY_S)\n",
         _RESTARTS,
     ),
     _bug(
@@ -161,8 +163,9 @@ LIFE: Final = (
     _bug(
         "volumes that are needed are removed with the others",
         "broker.partitions.volume_upkeep",
-        "if thing in found and thing not in needed:",
-        "if thing in found:",
+        "        self._unneeded.note(unneeded)\n",
+        "        self._unneeded.note({each: set() for each in needed if each in found} | unneeded)\n"
+        "        self._unneeded.keep = list\n",
         _SHORT,
     ),
     _bug(
