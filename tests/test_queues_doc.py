@@ -59,6 +59,19 @@ def read(log, topic):
         return [each.value for each in consumer.records(until="end")]
 
 
+def test_turns_and_ids(log, capsys):
+    log.create_topic("mails")
+    run_python("turns", log)
+    with log.queue("mails", order="priority") as mails:
+        taken = [mails.take()[0] for _ in range(2)]
+        assert [task.value for task in taken] == [b"password reset", b"newsletter"]
+        for task in taken:
+            task.done()
+        run_python("ids", log, mails=mails)
+        assert capsys.readouterr().out in ("running\n", "done\n")
+    assert read(log, "mails").count(b"invoice") == 1
+
+
 def test_schedules(log):
     run_python("schedules", log)
     _, listed, _ = run_commands("schedule_commands", log)
