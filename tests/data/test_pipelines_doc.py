@@ -39,7 +39,7 @@ def test_from_nothing_to_a_pipeline(
     monkeypatch.setattr(raftlog, "start", lambda: log)
     monkeypatch.setattr(connect, "connect", lambda *_: log)
     monkeypatch.chdir(tmp_path)
-    begin, read, transform, write, stream, lake, typed, copy, archive, steps = PROGRAMS
+    begin, read, transform, write, stream, typed, copy, archive, steps = PROGRAMS
     scope: dict[str, Any] = {"__name__": "pipeline"}
     for program in (begin, read, transform, write, write):
         exec(program, scope)
@@ -48,11 +48,6 @@ def test_from_nothing_to_a_pipeline(
     exec(begin, scope)
     exec(stream, scope)
     assert invoices(log) == sorted(expected * 2)
-    (tmp_path / "lake").mkdir()
-    for _ in range(2):
-        exec(lake.replace("/data/lake", str(tmp_path / "lake")), scope)
-        amounts = scope["catalog"].load_table("shop.purchases").scan().to_arrow()["amount"].to_pylist()
-        assert sorted(amounts) == sorted([*range(1000)] * 2)
     exec(typed, scope)
     assert len(content(log, "purchases-typed")) == 2000
     exec(copy, scope)
@@ -67,4 +62,4 @@ def test_from_nothing_to_a_pipeline(
 
 
 def test_every_program_is_one_that_was_run() -> None:
-    assert len(PROGRAMS) == 10
+    assert len(PROGRAMS) == 9
