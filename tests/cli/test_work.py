@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, until
 
 from raftlog import serde
 from raftlog.cli import work
@@ -20,6 +20,7 @@ from raftlog.cli.main import app
 from raftlog.client.queue.blocking import Queue
 from raftlog.config import QueueConfig
 from raftlog.testing.local_cluster import LocalCluster
+from tests.client.queue import deployments
 
 ROOT = Path(__file__).parents[2]
 COMMAND = """
@@ -156,3 +157,34 @@ def test_signals(cluster: LocalCluster, start, signals: list[str], timeout: int,
         assert {task.value: task.attempt for task in left} == {"long": 1, "waits": 1}
         for task in left:
             task.done()
+
+
+@pytest.mark.slow
+def test_ten_deployments_amid_long_tasks(cluster: LocalCluster, start, tmp_path: Path) -> None:
+    render = """
+def render(task):
+    render_in(".", int(task.value), lambda: task._owner.is_stopped)
+    return b"attempt %d" % task.attempt
+"""
+    (tmp_path / "films.py").write_text(deployments.PROGRAM + render)
+    threads = deployments.AT_A_TIME // 2
+    cluster.log.create_topic("films", partitions=4)
+    with cluster.log.queue("films") as queue:
+        ids = queue.put_many(b"%d" % number for number in range(deployments.TASKS))
+        workers = []
+        for number in range(deployments.RESTARTS + 1):
+            old = workers
+            workers = [
+                start(f"films:render --queue films --threads {threads} --stop-timeout 3") for _ in "ab"
+            ]
+            deployments.until_busy(tmp_path, 2 * number + 2, threads)
+            for each in old:
+                each.terminate()
+            assert [each.wait(PATIENCE_S) for each in old] == [0] * len(old)
+        (tmp_path / "last").touch()
+        until("all are done", lambda: queue.size() == 0)
+        assert {queue.result(each, PATIENCE_S) for each in ids} == {b"attempt 1"}
+        for each in workers:
+            each.terminate()
+        assert [each.wait(PATIENCE_S) for each in workers] == [0, 0]
+    deployments.check(tmp_path)

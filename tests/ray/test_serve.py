@@ -27,6 +27,7 @@ with warnings.catch_warnings():
 import raftlog
 from raftlog.actors.launch import broker_actor
 from raftlog.serve import Backlog, TaskQueue
+from tests.client.queue import deployments
 
 TASKS = 2_000
 DONE = {"SUCCESS", "FAILURE", "REVOKED"}
@@ -123,6 +124,46 @@ def test_replicas_and_a_broker_are_killed(serving: None, log: raftlog.Log, clust
     with log.consumer("squares.dead") as consumer:
         (letter,) = consumer.records(until="end")
     assert dict(letter.headers)["task"] == b"deadly"
+
+
+@pytest.mark.slow
+def test_ten_deployments_amid_long_tasks(serving: None, cluster_name: str, tmp_path: Path) -> None:
+    """Serve kills a replica sooner than ``stop_timeout`` is over."""
+    config = TaskProcessorConfig(
+        queue_name="films", adapter="raftlog.serve.TaskQueue", adapter_config={"cluster": cluster_name}
+    )
+    folder, program = str(tmp_path), deployments.PROGRAM
+
+    @serve.deployment(
+        ray_actor_options={"num_cpus": 0},
+        max_ongoing_requests=deployments.AT_A_TIME,
+        graceful_shutdown_timeout_s=7,
+        graceful_shutdown_wait_loop_s=0.5,
+    )
+    @task_consumer(task_processor_config=config)
+    class Films:
+        def __init__(self, version: int) -> None:
+            self.program: dict[str, Any] = {}
+            exec(program, self.program)
+
+        @task_handler
+        def render(self, number: int) -> int:
+            self.program["render_in"](folder, number, lambda: self._adapter._consumer is None)
+            return number
+
+    queue = instantiate_adapter_from_config(config)
+    with ThreadPoolExecutor(16) as callers:
+        tasks = list(callers.map(lambda n: queue.enqueue_task_sync("render", [n]), range(deployments.TASKS)))
+    for version in range(deployments.RESTARTS + 1):
+        serve.run(Films.bind(version), name="films", route_prefix=None)
+        deployments.until_busy(tmp_path, version + 1, deployments.AT_A_TIME)
+        assert queue.get_metrics_sync()["failed"] == 0
+    until("the others are gone", lambda: len(queue.get_metrics_sync()["workers"]) == 1)
+    assert queue.get_metrics_sync()["failed"] == 0
+    (tmp_path / "last").touch()
+    assert [end_of(queue, task).result for task in tasks] == list(range(deployments.TASKS))
+    deployments.check(tmp_path)
+    serve.delete("films")
 
 
 @pytest.mark.slow

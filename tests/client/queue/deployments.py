@@ -1,0 +1,56 @@
+"""Long tasks for workers that are replaced again and again, and what has to hold afterwards.
+
+A task goes on until its worker stops, so that each one that ends does so within ``stop_timeout``. One in a
+hundred outlasts that, and is cut off each time. All end once there is a file called ``last``.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+from waiting import until
+
+TASKS = 1_000
+RESTARTS = 10
+AT_A_TIME = 80
+
+PROGRAM = """
+import os, threading
+
+def render_in(folder, number, is_stopping):
+    def note(file):
+        with open(f"{folder}/{file}", "a") as notes:
+            notes.write(f"{number} {os.getpid()}\\n")
+
+    note("begun")
+    while not os.path.exists(f"{folder}/last") and not (number % 100 and is_stopping()):
+        threading.Event().wait(0.25)
+    note("ended")
+"""
+
+
+def notes(file: Path) -> list[tuple[int, ...]]:
+    """(task, process) of each whole line."""
+    lines = file.read_text().split("\n")[:-1] if file.exists() else []
+    return [tuple(map(int, line.split())) for line in lines]
+
+
+def until_busy(folder: Path, processes: int, threads: int) -> None:
+    """Wait until so many processes have had a task on each of their threads."""
+
+    def busy() -> int:
+        return sum(count >= threads for count in Counter(pid for _, pid in notes(folder / "begun")).values())
+
+    until(f"{processes} processes have begun", lambda: busy() >= processes)
+
+
+def check(folder: Path) -> None:
+    """Each task has ended once. It was begun again only after it was cut off, and never where it was."""
+    begun, ended = notes(folder / "begun"), notes(folder / "ended")
+    assert sorted(number for number, _ in ended) == list(range(TASKS))
+    assert len(set(begun)) == len(begun)
+    assert dict(begun) == dict(ended), "the last to begin it has ended it"
+    cut_off = Counter(number for number, _ in set(begun) - set(ended))
+    print(f"{len(begun)} begun in {len({pid for _, pid in begun})} processes; cut off: {dict(cut_off)}")
+    assert cut_off, "some have outlasted their workers"
