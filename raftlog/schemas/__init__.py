@@ -6,9 +6,11 @@ do: decode values to columns, or say why they do not fit, and encode columns to 
 For JSON, ``fields.py`` describes an object's fields. pyarrow parses all values at once
 (``json_parsing.py``), and what it refuses is decoded one by one (``json_rows.py``), which decides.
 ``json_schema.py`` has both, and ``json_writing.py`` is the way back. ``models.py`` reads pydantic models.
+Without a schema, ``shapes.py`` notes what values have been, and ``inferring.py`` chooses columns for that.
 
 ``registry.py`` asks a registry, ``framing.py`` tells which of its schemas a value names, and
-``avro_schema.py`` reads and writes Avro, within ``avro_limits.py``.
+``avro_schema.py`` reads and writes Avro, within ``avro_limits.py``. ``registered_json.py`` reads JSON Schema,
+and ``keys.py`` uses any of these for keys.
 
 Nothing here needs Ray: ``raftlog.data`` reads and writes topics with it. Begin with ``json_schema.py``.
 """

@@ -23,9 +23,9 @@ from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.arrow import np, pa
 from raftlog.record.layout import varint
 from raftlog.schemas.avro_limits import Limits, check_size
-from raftlog.schemas.avro_types import Avro, column_of, with_own_names
+from raftlog.schemas.avro_types import Avro, are_alike, column_of, default_of, is_called, with_own_names
 from raftlog.schemas.avro_writing import avro_of
-from raftlog.schemas.framing import by_schema
+from raftlog.schemas.framing import HEADER, KEY_HEADER, by_schema
 from raftlog.schemas.json_rows import struct_array
 from raftlog.schemas.registry import Registered, Registry
 from raftlog.schemas.searching import mark_refused
@@ -56,32 +56,39 @@ class AvroSchema(ValueSchema):
         registry: where the schemas of values are.
         reader: what the columns are. Values of other schemas are converted to it, as Avro says.
         subject: of which that is a version.
+        of_keys: they are keys, which need not be records.
     """
 
     reads_headers = True
 
-    def __init__(self, registry: Registry, reader: Registered, subject: str) -> None:
+    def __init__(self, registry: Registry, reader: Registered, subject: str, of_keys: bool = False) -> None:
+        self._made_from = (registry, reader, subject, of_keys)
         self._registry = registry
         self._subject = subject
+        self._header = KEY_HEADER if of_keys else HEADER
+        self.is_bare = of_keys and not _is_record(_written_out(reader))
+        reader = _in_record(reader) if self.is_bare else reader
         self._reader = reader
         self._parsed = _parsed(reader)
         whole = _written_out(reader)
-        if not isinstance(whole, dict) or whole["type"] != "record":
+        if not _is_record(whole):
             raise ConfigError(f"{registry!r}: the latest schema is {reader.text[:100]}, and not a record")
         self._column = column_of(whole)
         self.kind = self._column.type
         self.required = frozenset(
             each["name"] for each in whole["fields"] if not column_of(each["type"]).nullable
         )
+        defaults = {each["name"]: default_of(each) for each in whole["fields"]}
+        self.defaults = {name: each for name, each in defaults.items() if each is not None}
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return AvroSchema, (self._registry, self._reader, self._subject)
+        return AvroSchema, self._made_from
 
     def decode(self, values: pa.BinaryArray, headers: pa.ListArray | None = None) -> Decoded:
         """See :meth:`ValueSchema.decode`."""
         if not len(values):
             return Decoded(pa.nulls(0, self.kind), {})
-        framed = by_schema(values, headers)
+        framed = by_schema(values, headers, self._header)
         keys = [key for key in framed.rows if key is not None]
         writers = self._registry.connection().named(keys, self._subject)
         parts = [pa.nulls(1, self.kind)]
@@ -90,7 +97,7 @@ class AvroSchema(ValueSchema):
         done = 1
         for key, rows in framed.rows.items():
             writer = "it does not begin with the id of a schema" if key is None else writers[key]
-            reading = writer if isinstance(writer, str) else _reading(writer, self._reader)
+            reading = writer if isinstance(writer, str) else _reading(writer, self._reader, self.is_bare)
             if isinstance(reading, str):
                 reasons |= dict.fromkeys(rows.tolist(), reading)
                 continue
@@ -175,7 +182,7 @@ class _Fast:
 
     def __init__(self, written: Avro, wanted: Avro) -> None:
         column = column_of(written)
-        if not column.is_fast:
+        if not column.is_fast or not are_alike(written, wanted):
             raise Slow
         self._written_kind, self._kind = column.type, column_of(wanted).type
         self._steps = [] if self._written_kind == self._kind else _steps(written, wanted)
@@ -289,13 +296,8 @@ def _steps(written: Avro, wanted: Avro) -> list[int | pa.Scalar]:
             ):
                 raise Slow
             steps.append(number)
-        elif "default" in each and (
-            each["default"] is None or isinstance(each["default"], str | int | float)
-        ):
-            try:
-                steps.append(pa.scalar(each["default"], column.type))
-            except (pa.ArrowException, TypeError, ValueError):
-                raise Slow from None
+        elif (default := default_of(each)) is not None:
+            steps.append(default)
         else:
             raise Slow
     return steps
@@ -322,20 +324,33 @@ class _Reading(NamedTuple):
 
 
 @lru_cache(maxsize=256)
-def _reading(writer: Registered, reader: Registered) -> _Reading | str:
+def _reading(writer: Registered, reader: Registered, is_bare: bool) -> _Reading | str:
     """How values of one schema become columns of another, or why none does."""
     if writer.kind != "AVRO":
         return f"schema {writer.id} is {writer.kind}, not Avro"
     try:
-        written = _written_out(writer)
+        writer = _in_record(writer) if is_bare else writer
+        written, wanted = _written_out(writer), _written_out(reader)
         fast = None
-        if isinstance(written, dict) and written["type"] == "record":
+        if _is_record(written):
+            if not is_called(written, wanted):
+                return f"schema {writer.id} is of records {written['name']:.200}, not {wanted['name']}"
             with suppress(Slow):
-                fast = _Fast(written, _written_out(reader))
+                fast = _Fast(written, wanted)
         column_of(written)  # refuses one that contains itself
         return _Reading(writer.id, _parsed(writer), Limits(written), fast)
     except Exception as error:  # noqa: BLE001  # of any kind, according to where the schema is wrong
         return f"schema {writer.id} cannot be used: {str(error) or type(error).__name__:.300}"
+
+
+def _is_record(schema: Avro) -> bool:
+    return isinstance(schema, dict) and schema["type"] == "record"
+
+
+def _in_record(schema: Registered) -> Registered:
+    """A record with one field of this type, which has the same bytes."""
+    fields = [{"name": "key", "type": json.loads(schema.text)}]
+    return schema._replace(text=json.dumps({"type": "record", "name": "_Bare", "fields": fields}))
 
 
 @lru_cache(maxsize=256)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from decimal import Decimal
+from functools import partial
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
@@ -72,7 +74,11 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
         if schema not in _PLAIN:  # the name of a type that is being described
             raise ConfigError(f"{schema} contains itself, and columns cannot")
         return Column(
-            _PLAIN[schema], nullable=schema == "null", is_fast=schema != "null", is_joined=schema != "null"
+            _PLAIN[schema],
+            nullable=schema == "null",
+            is_fast=schema != "null",
+            is_joined=schema != "null",
+            plain=_bytes if schema == "bytes" else None,
         )
     kind, logical = schema["type"], str(schema.get("logicalType", ""))
     if kind in ("record", "error"):
@@ -95,14 +101,17 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
     is_usual = kind != "fixed" or 0 < schema["size"] <= _FIXED_FAST_MAX
     if logical == "decimal" and kind in ("bytes", "fixed"):
         digits, places = schema["precision"], schema.get("scale", 0)
+        plain = partial(_decimal, places)
         if digits > _DIGITS_MAX:
-            return Column(pa.decimal256(digits, places), is_fast=False, is_joined=False)
-        return Column(pa.decimal128(digits, places), is_fast=is_usual)
+            return Column(pa.decimal256(digits, places), is_fast=False, is_joined=False, plain=plain)
+        return Column(pa.decimal128(digits, places), is_fast=is_usual, plain=plain)
     if logical == "uuid" and kind == "string":
         return Column(pa.string(), plain=str, avro=UUID)
     if isinstance(kind, str) and kind in _PLAIN:
         return Column(
-            _LOGICAL.get((kind, logical), _PLAIN[kind]), is_fast=is_usual and logical in ("", *_KNOWN)
+            _LOGICAL.get((kind, logical), _PLAIN[kind]),
+            is_fast=is_usual and logical in ("", *_KNOWN),
+            plain=_bytes if kind in ("bytes", "fixed") else None,
         )
     return column_of(kind, depth + 1)
 
@@ -152,6 +161,66 @@ def _fields(changes: Mapping[str, Callable[[Any], Any] | None]) -> Callable[[Any
 
 def _each(change: Callable[[Any], Any] | None) -> Callable[[Any], Any] | None:
     return None if change is None else lambda values: [None if one is None else change(one) for one in values]
+
+
+def _bytes(value: Any) -> Any:
+    """A default has a character for each byte."""
+    return value.encode("latin-1") if isinstance(value, str) else value
+
+
+def _decimal(places: int, value: Any) -> Any:
+    """A default comes as its bytes."""
+    if not isinstance(value, bytes | str):
+        return value
+    return Decimal(f"{int.from_bytes(_bytes(value), 'big', signed=True)}e-{places}")
+
+
+def default_of(field: Mapping[str, Any]) -> pa.Scalar | None:
+    """The default of a record's field in its column. None: it has none, or none that needs no decoder."""
+    if "default" not in field:
+        return None
+    column, given = column_of(field["type"]), field["default"]
+    if isinstance(given, dict) or (isinstance(given, list) and given):
+        return None
+    try:
+        return pa.scalar(given if given is None or column.plain is None else column.plain(given), column.type)
+    except (pa.ArrowException, TypeError, ValueError):
+        return None
+
+
+def is_called(written: Avro, wanted: Avro) -> bool:
+    """Whether a named type may be read as another: by their names without namespaces, or an alias."""
+    names = (wanted["name"], *wanted.get("aliases", ()))
+    return written["name"].rpartition(".")[2] in (each.rpartition(".")[2] for each in names)
+
+
+def are_alike(written: Avro, wanted: Avro) -> bool:
+    """Whether values stay as they are as far as names, symbols and sizes go, which columns do not show."""
+    written, wanted = _without_null(written), _without_null(wanted)
+    kinds = [each["type"] if isinstance(each, Mapping) else each for each in (written, wanted)]
+    if not any(kind in ("record", "error", "enum", "fixed", "array") for kind in kinds):
+        return True
+    if kinds[0] != kinds[1]:
+        return False
+    if kinds[0] == "array":
+        return are_alike(written["items"], wanted["items"])
+    there = {each["name"]: each["type"] for each in written.get("fields", ())}
+    return (
+        is_called(written, wanted)
+        and written.get("size") == wanted.get("size")
+        and {*written.get("symbols", ())} <= {*wanted.get("symbols", ())}
+        and all(
+            are_alike(there[name], each["type"])
+            for each in wanted.get("fields", ())
+            for name in (each["name"], *each.get("aliases", ()))
+            if name in there
+        )
+    )
+
+
+def _without_null(schema: Avro) -> Avro:
+    others = [each for each in schema if each != "null"] if isinstance(schema, list) else [schema]
+    return others[0] if len(others) == 1 else schema
 
 
 def _same(value: Any) -> Any:

@@ -38,6 +38,14 @@ class Field:
     checks: tuple[Check, ...] = ()
     is_json: bool = False
     """The column has texts of JSON, because the values have different types."""
+    takes_any: bool = False
+    """The column has texts as they are, and other values as texts of JSON."""
+    is_exact: bool = False
+    """An integer of which a double would lose digits does not fit."""
+    is_closed: bool = False
+    """An object with other fields does not fit."""
+    omits_null: bool = False
+    """Where it is null, it is not written."""
     plain: Callable[[Any], Any] | None = None
     """Turns an attribute of a model into what pyarrow takes. None: it is that."""
 

@@ -11,6 +11,7 @@ from raftlog.schemas.registry import ID_BYTES, Key, key_of
 
 HEADER: Final = "__value_schema_id"
 """Newer serializers of Confluent's write it."""
+KEY_HEADER: Final = "__key_schema_id"
 
 
 class Framed(NamedTuple):
@@ -22,10 +23,10 @@ class Framed(NamedTuple):
     """All values, without that."""
 
 
-def by_schema(values: pa.BinaryArray, headers: pa.ListArray | None) -> Framed:
+def by_schema(values: pa.BinaryArray, headers: pa.ListArray | None, header: str = HEADER) -> Framed:
     """Group values by their schemas. There may be as many of those as values."""
     names, bodies = _split(values)
-    if headers is not None and (in_header := _in_headers(headers)) is not None:
+    if headers is not None and (in_header := _in_headers(headers, header)) is not None:
         whole = in_header.is_valid()
         names = pc.if_else(whole, in_header, names)
         bodies = pc.if_else(whole, values, bodies)
@@ -72,10 +73,10 @@ def _split(values: pa.BinaryArray) -> tuple[pa.BinaryArray, pa.BinaryArray]:
     return tuple(pieces.take(pa.array(np.arange(first, 2 * count, 2))) for first in (0, 1))
 
 
-def _in_headers(headers: pa.ListArray) -> pa.BinaryArray | None:
+def _in_headers(headers: pa.ListArray, header: str) -> pa.BinaryArray | None:
     """What headers name, or None if no record has such a header."""
     pairs = pc.list_flatten(headers)
-    found = pc.equal(pairs.field("key"), HEADER)
+    found = pc.equal(pairs.field("key"), header)
     if not pc.any(found).as_py():
         return None
     owners = pc.list_parent_indices(headers).filter(found).to_numpy()

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from raftlog.errors import ConfigError
 from raftlog.record.arrow import pa
 from raftlog.schemas.json_schema import JsonSchema
+from raftlog.schemas.keys import PlainSchema
 from raftlog.schemas.models import schema_of_model
 from raftlog.schemas.registry import Registry
 from raftlog.schemas.value_schema import ValueSchema
@@ -19,16 +20,15 @@ if TYPE_CHECKING:
     Schema: TypeAlias = type[BaseModel] | type[Message] | pa.Schema | Registry | Literal["json"]
     """A pydantic model, a class of Protobuf messages, an Arrow schema, a registry, or "json" for the fields
     that are there."""
-
-_OTHERWISE: Final = {
-    "PROTOBUF": "name the generated class of its messages, as in Registry(url, message=Order)",
-    "JSON": "give a pydantic model or an Arrow schema for it",
-}
-"""What to do about schemas of which no columns are made."""
+    KeySchema: TypeAlias = Schema | pa.DataType
+    """The same, or the type of keys that are texts or numbers."""
 
 
-def schema_of(given: Any, topic: str) -> ValueSchema | None:
+def schema_of(given: Any, topic: str, of_keys: bool = False) -> ValueSchema | None:
     """The schema that a user has given for a topic. None: "json", so the values have to be seen first.
+
+    Args:
+        of_keys: it is that of the keys.
 
     Raises:
         ConfigError: it is no schema, or has a type without columns, or the registry has none.
@@ -37,7 +37,9 @@ def schema_of(given: Any, topic: str) -> ValueSchema | None:
     from pydantic import BaseModel
 
     if isinstance(given, Registry):
-        return _registered(given, topic)
+        return _registered(given, topic, of_keys)
+    if of_keys and isinstance(given, pa.DataType):
+        return PlainSchema(given)
     if isinstance(given, pa.Schema):
         return JsonSchema.of_arrow(given)
     if isinstance(given, type) and issubclass(given, BaseModel):
@@ -46,27 +48,33 @@ def schema_of(given: Any, topic: str) -> ValueSchema | None:
         from raftlog.schemas.protobuf_schema import ProtobufSchema
 
         return ProtobufSchema(given.DESCRIPTOR)
-    if given == "json":
+    if isinstance(given, str) and given == "json":
         return None
     shown = shown_address(given) if isinstance(given, str) else given
     raise ConfigError(
-        f"schema={shown!r} must be a pydantic model, a class of Protobuf messages, a pyarrow.Schema, "
+        f"{'key_' if of_keys else ''}schema={shown!r} must be a pydantic model, a class of Protobuf "
+        f"messages, a pyarrow.Schema, {'a type such as pyarrow.string(), ' if of_keys else ''}"
         "a raftlog.schemas.Registry, or 'json'"
     )
 
 
-def _registered(registry: Registry, topic: str) -> ValueSchema:
-    """What a registry says of the values of a topic."""
-    subject = registry.subject or f"{topic}-value"
+def _registered(registry: Registry, topic: str, of_keys: bool) -> ValueSchema:
+    """What a registry says of the values or keys of a topic."""
+    subject = registry.subject or f"{topic}-{'key' if of_keys else 'value'}"
     latest = registry.connection().latest(subject)
     if latest.kind == "AVRO":
         from raftlog.schemas.avro_schema import AvroSchema
 
-        return AvroSchema(registry, latest, subject)
+        return AvroSchema(registry, latest, subject, of_keys)
+    if latest.kind == "JSON":
+        from raftlog.schemas.registered_json import RegisteredJson
+
+        return RegisteredJson(latest)
     if latest.kind == "PROTOBUF" and registry.message is not None:
         from raftlog.schemas.protobuf_schema import ProtobufSchema
 
         return ProtobufSchema(registry.message.DESCRIPTOR, latest.id)
     raise ConfigError(
-        f"subject {subject!r} of {registry!r} is {latest.kind}: {_OTHERWISE.get(latest.kind, '')}"
+        f"subject {subject!r} of {registry!r} is {latest.kind}: name the generated class of its messages, as "
+        "in Registry(url, message=Order)"
     )

@@ -1,129 +1,145 @@
-"""Finds the fields of JSON values that have no schema, from a sample."""
+"""Chooses the columns for JSON values that have no schema: the narrowest that hold all values, or those of
+the table for which they are.
+
+::
+
+    null  <  boolean, object, list, integer < double  <  text
+"""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import TypeAlias
+
+import pyarrow.compute as pc
 
 from raftlog.errors import ConfigError
 from raftlog.record.arrow import pa
-from raftlog.schemas.fields import Field, list_of, map_of, struct_of
-from raftlog.schemas.json_rows import Unfit, load
+from raftlog.schemas.fields import Field, field_of, is_list, list_of, map_of, struct_of
+from raftlog.schemas.json_rows import EXACT_MAX
 from raftlog.schemas.json_schema import JsonSchema
+from raftlog.schemas.shapes import INT32_MAX, Objects, Shape
 
-NAMES_MAX: Final = 200
-"""An object with more names in a sample has data as its names, such as ids of customers."""
-FIELDS_MAX: Final = 2_000
-DEPTH_MAX: Final = 50
-_HALF: Final = re.compile(r"[\ud800-\udfff]")
+Widens: TypeAlias = Callable[[pa.DataType, pa.DataType], bool]
+"""Whether a table can change a column from one type to the other."""
 
 
-class _Seen:
-    """What the values at one place were."""
-
-    __slots__ = ("items", "kinds", "names")
-
-    def __init__(self) -> None:
-        self.kinds: set[type] = set()
-        self.names: dict[str, _Seen] = {}
-        self.items: _Seen | None = None
-
-    def add(self, value: Any) -> None:
-        if value is None:
-            return
-        self.kinds.add(type(value))
-        if isinstance(value, dict):
-            for name, each in value.items():
-                self.names.setdefault(name, _Seen()).add(each)
-        elif isinstance(value, list):
-            self.items = self.items or _Seen()
-            for each in value:
-                self.items.add(each)
-
-    def field(self) -> Field:
-        kinds = self.kinds
-        if kinds == {dict}:
-            if len(self.names) <= NAMES_MAX:
-                return _struct(self)
-            item = _merged(self.names.values()).field()
-            return _mixed() if item.is_json else map_of(_text(), replace(item, name="value", key="value"))
-        if kinds == {list}:
-            item = self.items.field() if self.items else _text()
-            return _mixed() if item.is_json else list_of(replace(item, name="item", key="item"))
-        if kinds == {bool}:
-            return Field(type=pa.bool_(), parsed=pa.bool_())
-        if kinds == {int}:
-            return Field(type=pa.int64(), parsed=pa.int64())
-        if kinds and kinds <= {int, float}:
-            return Field(type=pa.float64(), parsed=pa.float64())
-        return _text() if kinds <= {str} else _mixed()
+def never(present: pa.DataType, wider: pa.DataType) -> bool:
+    """For a table whose columns keep their types."""
+    return False
 
 
 def infer_schema(values: Iterable[bytes]) -> JsonSchema:
-    """The fields that these values have. Text stays text, also if it looks like a time. Objects with very
-    many names become maps, and values of different types texts of JSON.
-
-    Later values with other fields do not fit: nothing is left out in silence.
+    """The fields that these values have.
 
     Raises:
-        ConfigError: no value is an object, or they have thousands of fields.
+        ConfigError: there are values, and none is an object.
     """
-    seen, reason = _Seen(), None
-    for value in values:
-        try:
-            found = load(value)
-        except Unfit as error:
-            reason = reason or str(error)
-            continue
-        why = _without_columns(found)
-        if why is None:
-            seen.add(found)
-        reason = reason or why
-    if not seen.kinds and reason is not None:
-        raise ConfigError(f"schema='json': no value of a sample is an object of JSON ({reason})")
-    if len(seen.names) > FIELDS_MAX:
-        raise ConfigError(f"schema='json': the values have {len(seen.names)} fields and more: name a schema")
-    return JsonSchema(_struct(seen), more_fields=False)
+    seen = Objects()
+    seen.learn(values)
+    check_objects(seen)
+    return schema_for(seen)
 
 
-def _without_columns(value: Any) -> str | None:
-    """Why there can be no columns for a value. It has no say in those of the others then."""
-    if not isinstance(value, dict):
-        return "it is no object"
-    if len(value) > FIELDS_MAX:
-        return f"it has {len(value)} fields: name a schema"
-    level: list[Any] = [value]
-    for _ in range(DEPTH_MAX):
-        if any(_HALF.search(name) for each in level if isinstance(each, dict) for name in each):
-            return "a name has half a character"
-        inner = (one for each in level for one in (each.values() if isinstance(each, dict) else each))
-        level = [each for each in inner if isinstance(each, dict | list)]
-        if not level:
-            return None
-    return "it is nested too deeply"
+def check_objects(seen: Objects, argument: str = "schema") -> None:
+    """Raise ConfigError if there were values, and none was an object."""
+    if not seen.has_any and seen.refusal is not None:
+        raise ConfigError(f"{argument}='json': no record has an object of JSON ({seen.refusal})")
 
 
-def _struct(seen: _Seen) -> Field:
-    return struct_of([replace(each.field(), name=name, key=name) for name, each in seen.names.items()])
+def schema_for(
+    seen: Objects, present: Mapping[str, pa.DataType] | None = None, widens: Widens = never
+) -> JsonSchema:
+    """The columns for such values. Text stays text, also if it looks like a time, and objects with very many
+    names become maps. A value with other fields does not fit: nothing is left out in silence.
+
+    Args:
+        present: the types that a table has for fields. They count, whatever the values are.
+        widens: which of these can be changed.
+    """
+    return JsonSchema(_struct(seen.fields, present or {}, widens), more_fields=False)
 
 
-def _text() -> Field:
-    return Field(type=pa.string(), parsed=pa.string())
+def _struct(shapes: Mapping[str, Shape], present: Mapping[str, pa.DataType], widens: Widens) -> Field:
+    fields = [
+        replace(_field(each, present.get(name), widens), name=name, key=name) for name, each in shapes.items()
+    ]
+    return replace(struct_of(fields), is_closed=True)
 
 
-def _mixed() -> Field:
-    return Field(type=pa.string(), parsed=None, is_json=True)
+def _field(shape: Shape, present: pa.DataType | None, widens: Widens) -> Field:
+    kinds = pa.types
+    if present is None or kinds.is_null(present):
+        return _narrowest(shape)
+    if kinds.is_struct(present):
+        parts = {each.name: each.type for each in present}
+        return _struct(dict.fromkeys(parts, shape.any_name or Shape()) | shape.names, parts, widens)
+    if is_list(present):
+        return _list(_field(shape.items or Shape(), present.value_type, widens))
+    if kinds.is_map(present) and _is_text(present.key_type):
+        return _map(_field(shape.of_all_names(), present.item_type, widens))
+    if _is_text(present):
+        return _plain(pa.string()) if shape.kinds <= {str} else _any()
+    if kinds.is_integer(present) or kinds.is_floating(present):
+        return _plain(_number(shape, present, widens))
+    with suppress(ConfigError):  # JSON has nothing for it: whoever writes the table says so
+        return _plain(present)
+    return _narrowest(shape)
 
 
-def _merged(all_seen: Iterable[_Seen]) -> _Seen:
-    """What the values at any of these places were."""
-    merged = _Seen()
-    for each in all_seen:
-        merged.kinds |= each.kinds
-        for name, inner in each.names.items():
-            merged.names[name] = _merged([merged.names[name], inner]) if name in merged.names else inner
-        if each.items is not None:
-            merged.items = _merged([merged.items, each.items]) if merged.items else each.items
-    return merged
+def _number(shape: Shape, present: pa.DataType, widens: Widens) -> pa.DataType:
+    """The type for numbers that go to a column of numbers."""
+    wider = []
+    if pa.types.is_floating(present):
+        wider.append(pa.float64())
+    else:
+        if float in shape.kinds and shape.largest <= EXACT_MAX:
+            wider.append(pa.float64())
+        if shape.largest > INT32_MAX or present.bit_width < pa.int32().bit_width:
+            wider.append(pa.int64())
+    return next((each for each in wider if each == present or widens(present, each)), present)
+
+
+def _narrowest(shape: Shape) -> Field:
+    kinds = shape.kinds
+    if not kinds:
+        return Field(type=pa.null(), parsed=pa.string())
+    if kinds == {dict}:
+        if shape.any_name is None:
+            return _struct(shape.names, {}, never)
+        item = _narrowest(shape.any_name)
+        return _any() if item.takes_any else _map(item)
+    if kinds == {list}:
+        item = _narrowest(shape.items or Shape())
+        return _any() if item.takes_any else _list(item)
+    for kind, column in ((bool, pa.bool_()), (int, pa.int64()), (str, pa.string())):
+        if kinds == {kind}:
+            return _plain(column)
+    return _plain(pa.float64()) if kinds <= {int, float} and shape.largest <= EXACT_MAX else _any()
+
+
+def _plain(kind: pa.DataType) -> Field:
+    field = field_of(pa.field("", kind))
+    return replace(field, is_exact=True, checks=(_is_small,)) if kind == pa.float64() else field
+
+
+def _is_small(numbers: pa.Array) -> pa.BooleanArray:
+    return pc.less(pc.abs(numbers), float(EXACT_MAX))
+
+
+def _any() -> Field:
+    return Field(type=pa.string(), parsed=None, takes_any=True)
+
+
+def _list(item: Field) -> Field:
+    return list_of(replace(item, name="item", key="item"))
+
+
+def _map(item: Field) -> Field:
+    return map_of(_plain(pa.string()), replace(item, name="value", key="value"))
+
+
+def _is_text(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_string(kind) or pa.types.is_large_string(kind))

@@ -65,7 +65,8 @@ class JsonParser:
         return parts[0] if len(parts) == 1 else pa.concat_arrays(parts)
 
     def _parse(self, values: pa.LargeBinaryArray) -> pa.StructArray:
-        refused = _not_text(values)
+        # pyarrow would not say in which row an empty value is
+        refused = _not_text(values) | (pc.binary_length(values).to_numpy() == 0)
         while True:
             lines = _lines(values, refused)
             found = self._attempt(lines, 0, len(values))

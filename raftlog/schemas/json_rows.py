@@ -22,6 +22,8 @@ Decode: TypeAlias = Callable[[bytes], dict[str, Any]]
 _LARGEST: Final = {
     bits: float(np.finfo(kind).max) for bits, kind in ((16, np.float16), (32, np.float32), (64, np.float64))
 }
+EXACT_MAX: Final = 2**53
+"""Up to here a double has every integer."""
 BOM: Final = b"\xef\xbb\xbf"
 """Some programs write it at the beginning of a text."""
 
@@ -95,9 +97,13 @@ def converter(field: Field) -> _Convert:
 def _not_null(field: Field) -> _Convert:
     kind, kinds = field.type, pa.types
     if field.is_json:
-        return lambda value, where: json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+        return lambda value, where: _json(value)
+    if field.takes_any:
+        return lambda value, where: _text(value if isinstance(value, str) else _json(value), where, kind)
+    if field.is_exact:
+        return lambda value, where: _exact(value, where, kind)
     if kinds.is_struct(kind):
-        return _struct(field, True)
+        return _struct(field, not field.is_closed)
     if is_list(kind):
         return _list(field)
     if kinds.is_map(kind):
@@ -155,6 +161,8 @@ def _map(field: Field) -> _Convert:
 def _integer(value: Any, where: str, kind: pa.DataType) -> int:
     if isinstance(value, float) and value.is_integer():
         value = int(value)
+    elif isinstance(value, float):
+        raise Unfit(f"{where} is a number with a fraction, not {kind}")
     if not isinstance(value, int) or isinstance(value, bool):
         raise Unfit(f"{where} is {_named(value)}, not {kind}")
     is_signed = pa.types.is_signed_integer(kind)
@@ -174,6 +182,17 @@ def _float(value: Any, where: str, kind: pa.DataType) -> float:
     if (isfinite(number) and abs(number) > _LARGEST[kind.bit_width]) or (isinf(number) and number != value):
         raise Unfit(f"{where} does not fit into {kind}")
     return number
+
+
+def _exact(value: Any, where: str, kind: pa.DataType) -> float:
+    number = _float(value, where, kind)
+    if isinstance(value, int) and number != value:
+        raise Unfit(f"{where} would lose digits in a {kind}")
+    return number
+
+
+def _json(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
 def _boolean(value: Any, where: str, kind: pa.DataType) -> bool:

@@ -117,6 +117,10 @@ def _converted(array: pa.Array, field: Field) -> pa.Array:
         parts = [_converted(array.field(number), child) for number, child in enumerate(field.children)]
         names = [kind.field(number) for number in range(kind.num_fields)]
         return pa.StructArray.from_arrays(parts, fields=names, mask=_mask(array))
+    if kinds.is_null(kind):
+        if array.null_count < len(array):
+            raise pa.ArrowInvalid("a value is not null")
+        return pa.nulls(len(array))
     if is_list(kind):
         item = _converted(array.values, field.children[0])
         array = pa.ListArray.from_arrays(array.offsets, item, mask=_mask(array))

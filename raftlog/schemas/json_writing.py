@@ -81,9 +81,17 @@ def _plain(array: pa.Array) -> pa.LargeStringArray:
 def _struct(array: pa.StructArray, field: Field) -> pa.LargeStringArray:
     pieces: list[Any] = []
     for number, child in enumerate(field.children):
-        name = json.dumps(child.key, ensure_ascii=False)
-        pieces += [f"{',' if number else '{'}{name}:", texts_of(array.field(number), child)]
-    made = _joined(*pieces, "}") if pieces else pa.array(["{}"] * len(array), TEXT)
+        name, column = json.dumps(child.key, ensure_ascii=False), array.field(number)
+        pair = [f",{name}:", texts_of(column, child)]
+        if child.omits_null and column.null_count:
+            pair = [pc.if_else(column.is_valid(), _joined(*pair), pa.scalar("", TEXT))]
+        pieces += pair
+    if not pieces:
+        made = pa.array(["{}"] * len(array), TEXT)
+    elif isinstance(pieces[0], str):
+        made = _joined("{" + pieces[0][1:], *pieces[1:], "}")
+    else:  # which field is the first differs from row to row
+        made = _joined("{", pc.utf8_ltrim(_joined(*pieces), ","), "}")
     return pc.if_else(array.is_valid(), made, None) if array.null_count else made
 
 

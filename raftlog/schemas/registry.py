@@ -37,6 +37,9 @@ _NOT_LOGGED_IN: Final = 401
 _FORBIDDEN: Final = 403
 _NOT_FOUND: Final = (400, 404, 422)
 """The first and the last say that there can be no such thing."""
+_ID_MAX: Final = 2**31 - 1
+_SETTINGS: Final = {"timeout": TIMEOUT_S, "max.retries": 2, "cache.latest.ttl.sec": 0}
+"""Without the last one the client keeps its first answer for ever."""
 _URL: Final = re.compile(r"\s*(?P<scheme>https?://|mock://)((?P<login>[^/?#]*)@)?(?P<place>[^@]*)")
 _LOGIN: Final = "basic.auth.user.info"
 _SECRET_SETTING: Final = re.compile(r"password|secret|token|user\.info")
@@ -63,13 +66,13 @@ class UnknownSchema(ConfigError):
 
 @dataclass(frozen=True)
 class Registry:
-    """A registry, as ``schema=`` of :func:`raftlog.read_topic` and others. Values are Avro or Protobuf then.
+    """A registry, as ``schema=`` of :func:`raftlog.read_topic` and others. Values are Avro, JSON or Protobuf.
 
     Their columns are the fields of the subject's latest schema. Values of earlier ones are converted to it.
 
     Args:
         url: where it is, such as ``http://user:password@registry:8081``; several are separated by commas.
-        subject: the name of the schema there. None: the topic's name and ``-value``.
+        subject: the name of the schema there. None: the topic's name and ``-value``, or ``-key``.
         message: for Protobuf, the generated class of the messages.
         settings: more settings of confluent-kafka's ``SchemaRegistryClient``, such as ``ssl.ca.location``.
     """
@@ -116,14 +119,12 @@ class Connection:
         self._misses: dict[Key, tuple[float, str]] = {}
         """When a schema was asked for in vain, and what came of it."""
         try:
-            self._client = SchemaRegistryClient.new_client(
-                {"timeout": TIMEOUT_S, "max.retries": 2} | _with_login_apart(url, settings)
-            )
+            self._client = SchemaRegistryClient.new_client(_SETTINGS | _with_login_apart(url, settings))
         except (ValueError, TypeError, OSError) as error:
             raise ConfigError(f"registry {self._where}: {self._said(error)}") from None
 
     def latest(self, subject: str) -> Registered:
-        """The newest schema of a subject."""
+        """The newest schema of a subject, which the registry is asked for at each call."""
         found = self._ask(f"subject {subject!r}", lambda: self._client.get_latest_version(subject))
         return self._registered(found.schema, found.schema_id)
 
@@ -163,8 +164,8 @@ class Connection:
         client, what = self._client, f"schema {key}"
         try:
             if isinstance(key, int):
-                return self._registered(self._ask(what, lambda: client.get_schema(key)), key)
-            return self._registered(self._ask(what, lambda: client.get_schema_by_guid(str(key))), None)
+                return self._registered(self._ask(what, lambda: client.get_schema(key), key > _ID_MAX), key)
+            return self._registered(self._ask(what, lambda: client.get_schema_by_guid(str(key)), True), None)
         except PermissionDenied as error:
             if error.status != _FORBIDDEN:
                 raise
@@ -190,7 +191,13 @@ class Connection:
             references.append(self._registered(found.schema, found.schema_id, each.name))
         return Registered(number, schema.schema_type or "AVRO", schema.schema_str, tuple(references), name)
 
-    def _ask(self, what: str, ask: Callable[[], T]) -> T:
+    def _ask(self, what: str, ask: Callable[[], T], may_lack_path: bool = False) -> T:
+        """Call the client. Only the registry's own word counts as "there is none": a code such as 40403. A
+        proxy that has no registry behind it for a moment answers 404 too.
+
+        Args:
+            may_lack_path: not every registry has such a path, so its code may be the bare status.
+        """
         from confluent_kafka.schema_registry.error import SchemaRegistryError
 
         try:
@@ -203,7 +210,8 @@ class Connection:
                     "http://user:password@host",
                     status=status,
                 ) from None
-            if status in _NOT_FOUND:
+            code = error.error_code if isinstance(error.error_code, int) else 0
+            if status in _NOT_FOUND and (code // 100 == status or (may_lack_path and code == status)):
                 raise UnknownSchema(f"registry {self._where} has no {what}") from None
             raise ConnectionLost(
                 f"registry {self._where} does not answer for {what}: {status} "

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from raftlog.record.arrow import Integers, pa
+from raftlog.record.arrow import Booleans, Integers, np, pa
 
 
 class Decoded(NamedTuple):
@@ -29,6 +29,8 @@ class ValueSchema(ABC):
 
     reads_headers: bool = False
     """A header may say what a value is."""
+    is_bare: bool = False
+    """What is encoded is the only field itself, as keys often are."""
 
     @abstractmethod
     def decode(self, values: pa.BinaryArray, headers: pa.ListArray | None = None) -> Decoded:
@@ -45,6 +47,24 @@ class ValueSchema(ABC):
         Raises:
             InvalidRecord: a row does not fit the schema.
         """
+
+
+def decode_present(schema: ValueSchema, values: pa.BinaryArray, headers: pa.ListArray | None) -> Decoded:
+    """Decode values of which some may be null. They stay null."""
+    headers = headers if schema.reads_headers else None
+    if not values.null_count:
+        return schema.decode(values, headers)
+    present = values.is_valid().to_numpy(zero_copy_only=False)
+    rows = np.flatnonzero(present)
+    columns, reasons = schema.decode(
+        values.drop_null(), None if headers is None else take_rows(headers, rows)
+    )
+    return Decoded(spread(columns, present), {int(rows[number]): why for number, why in reasons.items()})
+
+
+def spread(array: pa.Array, present: Booleans) -> pa.Array:
+    """The items of an array in these places, and null in the others."""
+    return array if present.all() else array.take(pa.array(np.cumsum(present) - 1, mask=~present))
 
 
 def take_rows(array: pa.Array, rows: Integers) -> pa.Array:

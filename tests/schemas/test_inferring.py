@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import json
+
 import pyarrow as pa
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from raftlog.errors import ConfigError
-from raftlog.schemas.inferring import infer_schema
+from raftlog.schemas.inferring import infer_schema, schema_for
+from raftlog.schemas.shapes import Objects
+from tests.random_inputs import inputs
 
 
-def test_fields_are_those_of_the_sample() -> None:
+def test_fields_are_those_of_the_values() -> None:
     sample = [
         b'{"id":1,"size":1,"when":"2026-01-01","tags":[],"where":{"a":1}}',
         b'{"id":2,"size":1.5,"tags":["x"],"where":{"b":true},"late":null}',
@@ -23,7 +29,7 @@ def test_fields_are_those_of_the_sample() -> None:
         "when": pa.string(),
         "tags": pa.list_(pa.string()),
         "where": pa.struct({"a": pa.int64(), "b": pa.bool_()}),
-        "late": pa.string(),
+        "late": pa.null(),
     }
     found = schema.decode(pa.array([*sample, b'{"id":3,"more":1}'], pa.binary()))
     assert [*found.reasons] == [2, 3, 4]
@@ -40,11 +46,95 @@ def test_different_types_become_json_and_names_that_are_data_a_map() -> None:
         "by": pa.map_(pa.string(), pa.int64()),
     }
     rows = schema.decode(pa.array(sample, pa.binary())).columns.to_pylist()
-    assert [(row["id"], row["x"]) for row in rows] == [("1", '[1,"a"]'), ('"1"', None)]
+    assert [(row["id"], row["x"]) for row in rows] == [("1", '[1,"a"]'), ("1", None)]
     assert len(rows[1]["by"]) == 300
 
 
 def test_values_that_are_no_objects() -> None:
     assert infer_schema([]).kind == pa.struct([])
-    with pytest.raises(ConfigError, match="no value of a sample is an object of JSON"):
+    with pytest.raises(ConfigError, match="no record has an object of JSON"):
         infer_schema([b"\x00\x01", b"7"])
+
+
+def texts(*values):
+    return [json.dumps(each).encode() for each in values]
+
+
+def column(values, present=None, **options):
+    """The type and the items of a field with these values, and why some do not fit."""
+    seen, given = Objects(), texts(*({"x": each} for each in values))
+    seen.learn(given)
+    columns, reasons = schema_for(seen, present and {"x": present}, **options).decode(pa.array(given))
+    columns.validate(full=True)
+    (found,) = columns.flatten()
+    return found.type, found.to_pylist(), reasons
+
+
+@pytest.mark.parametrize(
+    ("values", "kind", "items"),
+    [
+        ([None], pa.null(), [None]),
+        ([[], [None], None], pa.list_(pa.null()), [[], [None], None]),
+        ([None, 10], pa.int64(), [None, 10]),
+        ([[], [{"a": None}], [{"a": True}]], pa.list_(pa.struct({"a": pa.bool_()})), None),
+        ([10, 10.5], pa.float64(), [10.0, 10.5]),
+        (["A0", 7, {"a": 1}], pa.string(), ["A0", "7", '{"a":1}']),
+        ([0.5, 20241223000000017], pa.string(), ["0.5", "20241223000000017"]),
+    ],
+)
+def test_the_narrowest_type_that_loses_nothing(values, kind, items) -> None:
+    assert column(values) == (kind, items or values, {})
+
+
+def test_a_table_says_what_the_types_are() -> None:
+    money = pa.decimal128(10, 2)
+    kind, items, reasons = column([10, 10.5, 1.005, "x"], money)
+    assert (kind, [*map(str, items[:2])], [*reasons]) == (money, ["10.00", "10.50"], [2, 3])
+    assert column([10, True, "a"], pa.string()) == (pa.string(), ["10", "true", "a"], {})
+    assert column([None], pa.int32()) == (pa.int32(), [None], {})
+    assert column([1, 1.5], pa.int64())[1:] == ([1, None], {1: "x is a number with a fraction, not int64"})
+    assert column([2**53 + 1, 2**60], pa.float64())[2] == {0: "x would lose digits in a double"}
+    kind, items, reasons = column([{"b": 1}, "no"], pa.struct({"a": pa.string()}))
+    assert (items[0], reasons) == ({"a": None, "b": 1}, {1: "x is text, not an object"})
+    many = [{f"n{number}": 1} for number in range(300)]
+    assert len(column(many, pa.struct({"n0": pa.int64()}))[2]) == 299, "none is left out in silence"
+
+
+def test_a_table_may_widen() -> None:
+    always = {"widens": lambda present, wider: True}
+    assert column([1], pa.int32(), **always)[0] == pa.int32()
+    assert column([2**40], pa.int32(), **always) == (pa.int64(), [2**40], {})
+    assert column([1, 1.5], pa.int64(), **always) == (pa.float64(), [1.0, 1.5], {})
+
+
+NAMES = st.sampled_from(["a", "b", 'q"', "é"])
+LEAVES = st.sampled_from([None, True, 1, 2**31, 2**53 + 1, 0.5, 1e300, "x"])
+ANY = st.recursive(
+    LEAVES, lambda inner: st.lists(inner, max_size=2) | st.dictionaries(NAMES, inner), max_leaves=4
+)
+
+
+def sorted_type(kind):
+    if pa.types.is_struct(kind):
+        return {each.name: sorted_type(each.type) for each in kind}
+    return [sorted_type(kind.value_type)] if pa.types.is_list(kind) else kind
+
+
+@settings(max_examples=inputs(40))
+@given(st.lists(st.dictionaries(NAMES, ANY, max_size=2), max_size=6))
+def test_neither_order_nor_portions_matter_and_everything_fits(values) -> None:
+    given = texts(*values)
+    apart = Objects()
+    for value in reversed(given):
+        one = Objects()
+        one.learn([value])
+        apart.merge(one)
+    schema = infer_schema(given)
+    assert sorted_type(schema_for(apart).kind) == sorted_type(schema.kind)
+    assert not schema.decode(pa.array(given, pa.binary())).reasons
+
+
+def test_empty_values_are_not_searched_for(monkeypatch) -> None:
+    monkeypatch.delattr("raftlog.schemas.json_parsing.mark_refused")
+    given = [b'{"id":1}', b"", b'{"id":2}']
+    assert infer_schema(given).decode(pa.array(given)).reasons == {1: "the value is empty"}

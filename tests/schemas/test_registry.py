@@ -9,7 +9,7 @@ import threading
 from base64 import b64encode
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from typing import Any, ClassVar
 
 import pyarrow as pa
 import pytest
@@ -31,6 +31,7 @@ class Answers(BaseHTTPRequestHandler):
     """One subject behind a login; another never answers, and a third is broken."""
 
     released = threading.Event()
+    asked: ClassVar[list[str]] = []
 
     def do_GET(self) -> None:
         status, found = 200, LATEST
@@ -40,6 +41,13 @@ class Answers(BaseHTTPRequestHandler):
             self.released.wait(60)
         elif "ids/7" in self.path:
             status, found = 403, {"error_code": 403, "message": "not for you"}
+        elif "ids/8" in self.path:
+            status, found = 404, "<html>no upstream</html>"
+        elif "ids/9" in self.path or "ids/4294967295" in self.path:
+            status, found = 404, {"error_code": 404, "message": "HTTP 404 Not Found"}
+        elif "growing" in self.path:
+            self.asked.append(self.path)
+            found = LATEST | {"id": len(self.asked)}
         elif "broken" in self.path:
             status, found = 500, {"error_code": 50001, "message": "no disk for ada:s3cret"}
         elif "t-value" not in self.path:
@@ -107,3 +115,17 @@ def test_a_value_that_names_a_forbidden_schema_costs_its_row(port: int) -> None:
     schema = schema_of(Registry(f"http://ada:s3cret@127.0.0.1:{port}"), "t")
     reasons = schema.decode(pa.array([b"\0\0\0\0\x07"], pa.binary())).reasons
     assert "refuses schema 7 (403)" in reasons[0]
+
+
+def test_the_latest_schema_is_asked_for_each_time(port: int) -> None:
+    connection = Registry(f"http://ada:s3cret@127.0.0.1:{port}").connection()
+    assert [connection.latest("growing").id for _ in range(3)] == [1, 2, 3]
+
+
+def test_only_the_registry_says_that_there_is_no_such_schema(port: int) -> None:
+    schema = schema_of(Registry(f"http://ada:s3cret@127.0.0.1:{port}"), "t")
+    for number in (8, 9):
+        with pytest.raises(ConnectionLost, match=f"does not answer for schema {number}: 404"):
+            schema.decode(pa.array([b"\0" + number.to_bytes(4, "big")], pa.binary()))
+    reasons = schema.decode(pa.array([b"\0\0\0\0\x06", b"\0\xff\xff\xff\xff"], pa.binary())).reasons
+    assert ["has no schema" in each for each in reasons.values()] == [True, True]

@@ -1,0 +1,115 @@
+"""Typed keys. Unlike values they are one column: a struct, or a text or a number."""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass
+from typing import Final
+
+from raftlog.errors import ConfigError, InvalidRecord
+from raftlog.record.arrow import np, pa
+from raftlog.schemas.value_schema import Decoded, ValueSchema, decode_present, spread
+
+_NUMBERS: Final = {
+    pa.int16(): ">h",
+    pa.int32(): ">i",
+    pa.int64(): ">q",
+    pa.float32(): ">f",
+    pa.float64(): ">d",
+}
+"""As Kafka's serializers write them."""
+
+
+class PlainSchema(ValueSchema):
+    """Text in UTF-8, or a number with its highest byte first.
+
+    Raises:
+        ConfigError: the type is neither.
+    """
+
+    is_bare = True
+
+    def __init__(self, kind: pa.DataType) -> None:
+        if kind != pa.string() and kind not in _NUMBERS:
+            raise ConfigError(
+                f"key_schema={kind} must be string, one of {', '.join(map(str, _NUMBERS))}, or a schema"
+            )
+        self._type = kind
+        self.kind = pa.struct({"key": kind})
+
+    def decode(self, values: pa.BinaryArray, headers: pa.ListArray | None = None) -> Decoded:
+        """See :meth:`ValueSchema.decode`."""
+        column, reasons = _numbers(values, self._type) if self._type in _NUMBERS else _texts(values)
+        return Decoded(pa.StructArray.from_arrays([column], ["key"]), reasons)
+
+    def encode(self, columns: pa.StructArray) -> pa.LargeBinaryArray:
+        """See :meth:`ValueSchema.encode`."""
+        (column,) = columns.flatten()
+        if self._type not in _NUMBERS:
+            return column.cast(pa.large_binary())
+        data = pa.py_buffer(column.to_numpy().astype(_NUMBERS[self._type]).tobytes())
+        size = struct.calcsize(_NUMBERS[self._type])
+        return pa.Array.from_buffers(pa.binary(size), len(column), [None, data]).cast(pa.large_binary())
+
+
+def _numbers(keys: pa.BinaryArray, kind: pa.DataType) -> tuple[pa.Array, dict[int, str]]:
+    size = struct.calcsize(_NUMBERS[kind])
+    given = keys.to_pylist()
+    reasons = {
+        row: f"it has {len(key)} bytes, and {kind} has {size}"
+        for row, key in enumerate(given)
+        if len(key) != size
+    }
+    numbers = np.frombuffer(
+        b"".join(key if len(key) == size else bytes(size) for key in given), _NUMBERS[kind]
+    )
+    wrong = np.zeros(len(given), bool)
+    wrong[[*reasons]] = True
+    return pa.array(numbers.astype(numbers.dtype.newbyteorder("=")), mask=wrong).cast(kind), reasons
+
+
+def _texts(keys: pa.BinaryArray) -> tuple[pa.Array, dict[int, str]]:
+    try:
+        return keys.cast(pa.string()), {}
+    except pa.ArrowInvalid:
+        texts: list[str | None] = []
+        reasons = {}
+        for row, key in enumerate(keys.to_pylist()):
+            try:
+                texts.append(key.decode())
+            except UnicodeDecodeError as error:
+                texts.append(None)
+                reasons[row] = f"not UTF-8 at byte {error.start}"
+        return pa.array(texts, pa.string()), reasons
+
+
+@dataclass(frozen=True)
+class Keys:
+    """Turns keys into a column, and back. Null is no key."""
+
+    schema: ValueSchema
+
+    @property
+    def type(self) -> pa.DataType:
+        """Of the column."""
+        return self.schema.kind.field(0).type if self.schema.is_bare else self.schema.kind
+
+    def decode(self, keys: pa.BinaryArray, headers: pa.ListArray | None) -> tuple[pa.Array, dict[int, str]]:
+        """The column, and why some keys do not fit. They are null there."""
+        columns, reasons = decode_present(self.schema, keys, headers)
+        return columns.flatten()[0] if self.schema.is_bare else columns, reasons
+
+    def encode(self, column: pa.Array) -> pa.LargeBinaryArray:
+        """The keys.
+
+        Raises:
+            InvalidRecord: one does not fit the schema.
+        """
+        try:
+            present = column.drop_null().cast(self.type)
+        except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError) as error:
+            raise InvalidRecord(f"the keys are {column.type}, not {self.type}: {error}") from error
+        if self.schema.is_bare:
+            present = pa.StructArray.from_arrays([present], fields=[self.schema.kind.field(0)])
+        made = self.schema.encode(present) if len(present) else pa.array([], pa.large_binary())
+        return spread(made, column.is_valid().to_numpy(zero_copy_only=False))

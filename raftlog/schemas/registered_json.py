@@ -1,0 +1,180 @@
+"""JSON whose schema a registry has, as JSON Schema.
+
+Types, ``required`` and the formats of times make the columns. What has no single type, or contains itself,
+becomes a text of JSON. The other keywords are checked where values are written, as serializers do.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, Final
+
+import pyarrow.compute as pc
+
+from raftlog.errors import ConfigError, InvalidRecord
+from raftlog.record.arrow import pa
+from raftlog.schemas.fields import Field, field_of, list_of, map_of, struct_of
+from raftlog.schemas.json_schema import JsonSchema
+from raftlog.schemas.registry import Registered
+
+try:
+    import jsonschema  # type: ignore[import-untyped]
+    import referencing
+    import referencing.exceptions
+    from referencing.jsonschema import DRAFT7
+except ImportError as missing:
+    raise ConfigError(
+        f"JSON Schema needs more packages ({missing}): pip install 'raftlog[schemas]'"
+    ) from missing
+
+PLACES_MAX: Final = 100_000
+"""Fields and types of a schema, with its references written out."""
+_TYPES: Final = {"boolean": pa.bool_(), "integer": pa.int64(), "number": pa.float64(), "string": pa.string()}
+_FORMATS: Final = {"date-time": pa.timestamp("us", "UTC"), "date": pa.date32()}
+_NAMES: Final = {bool: "boolean", int: "integer", float: "number", str: "string", type(None): "null"}
+_ANY: Final = Field(type=pa.string(), parsed=None, is_json=True)
+
+
+class RegisteredJson(JsonSchema):
+    """Objects of a JSON Schema.
+
+    Raises:
+        ConfigError: it describes no objects with properties, or is no schema.
+    """
+
+    def __init__(self, registered: Registered) -> None:
+        try:
+            whole = json.loads(registered.text)
+            # It has no means to retrieve anything, so a reference never leads to a request.
+            known: Any = referencing.Registry().with_resources(_resources(registered))
+            validator = jsonschema.validators.validator_for(whole, jsonschema.Draft7Validator)
+            validator.check_schema(whole)
+            root = _Columns().field(whole, known.resolver_with_root(_resource(whole)), ())
+        except (
+            ValueError,
+            RecursionError,
+            jsonschema.SchemaError,
+            referencing.exceptions.Unresolvable,
+        ) as error:
+            raise ConfigError(f"schema {registered.id} cannot be used: {error!s:.300}") from error
+        if not pa.types.is_struct(root.type):
+            raise ConfigError(f"schema {registered.id} is {registered.text[:100]}: no object with properties")
+        super().__init__(root, made_from=(RegisteredJson, (registered,)))
+        self._id = registered.id
+        self._validator = validator(whole, registry=known)
+
+    def encode(self, columns: pa.StructArray) -> pa.LargeBinaryArray:
+        """See :meth:`ValueSchema.encode`."""
+        assert self._id is not None, "the latest schema of a subject has an id"
+        texts, large = super().encode(columns), pa.large_binary()
+        for row, text in enumerate(texts.to_pylist()):
+            for error in self._validator.iter_errors(json.loads(text)):
+                raise InvalidRecord(f"row {row} does not fit the schema: {error.json_path}: {error.message}")
+        before = pa.scalar(b"\0" + self._id.to_bytes(4, "big"), large)
+        return pc.binary_join_element_wise(before, texts, pa.scalar(b"", large))
+
+
+def _resource(schema: Any) -> Any:
+    return referencing.Resource.from_contents(schema, default_specification=DRAFT7)
+
+
+def _resources(registered: Registered) -> Iterator[tuple[str, Any]]:
+    for each in registered.references:
+        yield each.name, _resource(json.loads(each.text))
+        yield from _resources(each)
+
+
+class _Columns:
+    """Makes the fields of one schema."""
+
+    def __init__(self) -> None:
+        self._places = 0
+
+    def field(self, schema: Any, resolver: Any, within: tuple[int, ...]) -> Field:
+        """The field for a part of it.
+
+        Args:
+            resolver: finds what its references name.
+            within: the identities of the parts that contain it.
+        """
+        self._places += 1
+        if self._places > PLACES_MAX:
+            raise ValueError(f"it has more than {PLACES_MAX} fields and types")
+        if not isinstance(schema, dict) or id(schema) in within:
+            return _ANY
+        within += (id(schema),)
+        resolver = resolver.in_subresource(DRAFT7.create_resource(schema))
+        parts = [self.field(each, resolver, within) for each in schema.get("allOf", ())]
+        if "$ref" in schema:
+            found = resolver.lookup(schema["$ref"])
+            parts.append(self.field(found.contents, found.resolver, within))
+        choices = schema.get("oneOf") or schema.get("anyOf") or ()
+        others = [each for each in choices if not (isinstance(each, dict) and _types(each) == {"null"})]
+        if len(others) == 1:
+            one = self.field(others[0], resolver, within)
+            parts.append(replace(one, nullable=one.nullable or len(choices) > 1))
+        made = _all_of([*parts, self._own(schema, resolver, within)])
+        if not pa.types.is_struct(made.type):
+            return made
+        required = schema.get("required", ())
+        children = [
+            replace(each, nullable=each.is_json or (each.nullable and not each.omits_null), omits_null=False)
+            if each.key in required
+            else each
+            for each in made.children
+        ]
+        return replace(made, children=tuple(children))
+
+    def _own(self, schema: dict[str, Any], resolver: Any, within: tuple[int, ...]) -> Field:
+        types = _types(schema)
+        kinds = types - {"null"} - ({"integer"} if "number" in types else set())
+        kind = next(iter(kinds)) if len(kinds) == 1 else None
+        if kind in _TYPES:
+            column = _FORMATS.get(schema.get("format", ""), pa.string()) if kind == "string" else _TYPES[kind]
+            made = field_of(pa.field("", column))
+        elif kind == "array" and "prefixItems" not in schema:
+            made = list_of(
+                replace(self.field(schema.get("items"), resolver, within), name="item", key="item")
+            )
+        elif kind == "object" and schema.get("properties"):
+            fields = {name: self.field(each, resolver, within) for name, each in schema["properties"].items()}
+            made = struct_of(
+                [
+                    replace(
+                        each, name=name, key=name, nullable=True, omits_null=not each.nullable or each.is_json
+                    )
+                    for name, each in fields.items()
+                ]
+            )
+        elif kind == "object" and isinstance(schema.get("additionalProperties"), dict):
+            item = self.field(schema["additionalProperties"], resolver, within)
+            made = map_of(field_of(pa.field("key", pa.string())), replace(item, name="value", key="value"))
+        else:
+            made = _ANY
+        return replace(made, nullable=not types or "null" in types)
+
+
+def _types(schema: dict[str, Any]) -> set[str]:
+    """The types that a schema allows. Empty: it does not say."""
+    if "type" in schema:
+        return {schema["type"]} if isinstance(schema["type"], str) else set(schema["type"])
+    if "enum" in schema or "const" in schema:
+        return {_NAMES.get(type(each), "other") for each in schema.get("enum", [schema.get("const")])}
+    return {"object"} if "properties" in schema else set()
+
+
+def _all_of(parts: list[Field]) -> Field:
+    """The field for values that fit all of these."""
+    typed = [each for each in parts if not each.is_json]
+    if not typed:
+        return parts[0]
+    nullable = all(each.nullable for each in parts)
+    if not all(pa.types.is_struct(each.type) for each in typed):
+        return replace(typed[0], nullable=nullable)
+    children: dict[str, Field] = {}
+    for child in (child for each in typed for child in each.children):
+        if child.key not in children or children[child.key].is_json:
+            children[child.key] = child
+    return replace(struct_of([*children.values()]), nullable=nullable)
