@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from raftlog.environment import Transport
     from raftlog.errors import RaftlogError
     from raftlog.record.types import BatchRange, Record, RecordMetadata, TopicPartition
-    from raftlog.schemas.given import Schema
+    from raftlog.schemas.given import KeySchema, Schema
 
 __all__ = [
     "BatchDelivery",
@@ -305,6 +305,8 @@ def read_topic(
     cluster: str | None = None,
     schema: Schema | None = None,
     on_error: OnError = "column",
+    record_columns: Sequence[str] | None = None,
+    key_schema: KeySchema | None = None,
     **options: Any,
 ) -> Dataset:
     """Make a Ray Dataset of the records that are in topics now. They are read when the Dataset runs. The
@@ -330,10 +332,16 @@ def read_topic(
             ``s3://bucket/folder``. See docs/ARCHIVE.md.
         cluster: the cluster's name. Default: the environment variable RAFTLOG_CLUSTER, or "default".
         schema: what the values are: a pydantic model or a ``pyarrow.Schema`` for JSON, "json" for the fields
-            that a sample of the records has, a class of Protobuf messages, or a
+            that the records have, a class of Protobuf messages, or a
             ``raftlog.schemas.Registry``. See docs/PIPELINES.md.
         on_error: what happens to records that do not fit the schema. "column": their fields are null,
             ``_error`` says why, and ``_value`` has the value. "raise": the Dataset fails.
+        record_columns: with ``schema``, in the place of ``columns``: what to read of each record besides its
+            fields, such as ["key", "timestamp"], or "tombstone". These columns begin with an underscore
+            (``_key``), and each field has its own name. Without it a field that is called like a column of
+            the record has a prefix (``value_timestamp``).
+        key_schema: with ``schema``: what the keys are. Any kind of schema makes the column of keys a struct,
+            and ``pyarrow.string()`` or the type of a number makes it that.
         options: options of ``ray.data.read_datasource``, such as ``override_num_blocks`` or ``num_cpus``.
 
     Raises:
@@ -357,6 +365,8 @@ def read_topic(
         cluster=cluster,
         schema=schema,
         on_error=on_error,
+        record_columns=record_columns,
+        key_schema=key_schema,
         **options,
     )
 
@@ -397,6 +407,7 @@ def write_topic(
     log: Log | None = None,
     null_timestamp: Literal["now", "none"] = "now",
     schema: Schema | None = None,
+    key_schema: KeySchema | None = None,
 ) -> None:
     """Run a Dataset and write each of its rows to a topic as a record: all of them or, if this raises, none.
 
@@ -426,7 +437,9 @@ def write_topic(
         null_timestamp: what null means in the column of timestamps: the time at which the row is encoded
             ("now"), or no timestamp ("none"), as where :func:`read_topic` returns it.
         schema: instead of ``value``: make the values of the columns for its fields, as :func:`read_topic`
-            returns them. With "json", of all columns that no other argument names.
+            returns them. With "json", of all columns that no other argument names, without the
+            ``record_columns`` of the read.
+        key_schema: make the keys of the column ``key`` with this schema, as in :func:`read_topic`.
 
     Raises:
         StaleOffsets: the group's offsets have changed since the Dataset was read. Nothing was written.
@@ -446,6 +459,7 @@ def write_topic(
         value=value,
         schema=schema,
         key=key,
+        key_schema=key_schema,
         partition=partition,
         headers=headers,
         timestamp=timestamp,
@@ -472,6 +486,8 @@ def stream(
     log: Log | None = None,
     schema: Schema | None = None,
     on_error: OnError = "column",
+    record_columns: Sequence[str] | None = None,
+    key_schema: KeySchema | None = None,
     **options: Any,
 ) -> DatasetStream:
     """Read topics continuously, as one Dataset after another, beginning at the group's offsets::
@@ -501,7 +517,8 @@ def stream(
         on_error: as in :func:`read_topic`, or "dead-letters": records that do not fit go to the topic's
             dead-letter topic (``orders.dead``), with headers ``dead.*`` that say why, and not to the batch. A
             letter may come twice if the program dies.
-        topics, columns, isolation, log, schema, options: as in :func:`read_topic`.
+        topics, columns, isolation, log, schema, record_columns, key_schema, options: as in
+            :func:`read_topic`.
 
     Raises:
         StaleOffsets: (from the iterator) another process has committed offsets of the group.
@@ -522,6 +539,8 @@ def stream(
         log=log,
         schema=schema,
         on_error=on_error,
+        record_columns=record_columns,
+        key_schema=key_schema,
         **options,
     )
 

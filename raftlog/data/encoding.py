@@ -10,11 +10,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random
 from time import time_ns
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD
 from raftlog.client.producer.core import too_large
-from raftlog.data.typed import values_of
+from raftlog.data.naming import TOMBSTONE
+from raftlog.data.typed import keys_of, values_of
 from raftlog.errors import ConfigError, InvalidRecord, UnknownPartition
 from raftlog.record.arrow import Integers, np, pa
 from raftlog.record.arrow_headers import headers_of, timestamps_of
@@ -24,6 +25,10 @@ from raftlog.record.codec import NO_TIMESTAMP
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.rows import Rows
 from raftlog.schemas.value_schema import ValueSchema
+
+if TYPE_CHECKING:
+    from raftlog.data.origin import Origin
+    from raftlog.schemas.keys import Keys
 
 ANY_PARTITION: Final = -1
 BATCH_BYTES: Final = 1024 * 1024
@@ -65,6 +70,10 @@ class Layout:
     """A null in the column of timestamps is a record without one, and not the present time."""
     schema: ValueSchema | None = None
     """What the values are. None with ``value=None``: objects of JSON with all other columns."""
+    keys: Keys | Literal["json"] | None = None
+    """What the keys are. None: bytes or text."""
+    origin: Origin | None = None
+    """What the rows were when they were read."""
 
 
 def encode_table(table: pa.Table, layout: Layout) -> pa.Table:
@@ -99,12 +108,8 @@ def encode(table: pa.Table, layout: Layout) -> Iterator[Batch]:
 
 def _rows(table: pa.Table, layout: Layout) -> ArrowRows:
     """The columns of which records are made."""
-    if layout.value is not None:
-        values = _bytes(table, layout.value, "value")
-    else:
-        others = (layout.key, layout.partition, layout.headers, layout.timestamp)
-        values = values_of(table, layout.schema, others)
-    keys = None if layout.key is None else _bytes(table, layout.key, "key")
+    values = _values(table, layout) if layout.value is None else _bytes(table, layout.value, "value")
+    keys = None if layout.key is None else _keys(table, layout, layout.key)
     now_ms = time_ns() // 1_000_000
     timestamps: int | Integers = now_ms
     if layout.timestamp is not None:
@@ -115,6 +120,26 @@ def _rows(table: pa.Table, layout: Layout) -> ArrowRows:
     if layout.headers is not None:
         headers = headers_of(_column(table, layout.headers, "headers"), layout.headers)
     return ArrowRows(values, keys, timestamps, headers)
+
+
+def _values(table: pa.Table, layout: Layout) -> pa.LargeBinaryArray:
+    """The values that a schema makes of the columns."""
+    others = [layout.key, layout.partition, layout.headers, layout.timestamp]
+    origin: Origin | None = getattr(layout, "origin", None)  # drivers of earlier releases send none
+    if origin is None or origin.naming is None:
+        return values_of(table, layout.schema, others)
+    others += [column for column, name in origin.naming.record.items() if column != name]
+    marks = f"_{TOMBSTONE}"
+    tombstones = marks if marks in others and marks in table.column_names else None
+    return values_of(origin.restore(table), layout.schema, others, tombstones)
+
+
+def _keys(table: pa.Table, layout: Layout, name: str) -> pa.LargeBinaryArray:
+    keys = getattr(layout, "keys", None)  # drivers of earlier releases send none
+    if keys is None:
+        return _bytes(table, name, "key")
+    _column(table, name, "key")
+    return keys_of(table if layout.origin is None else layout.origin.restore(table), name, keys)
 
 
 def _column(table: pa.Table, name: str, what: str) -> pa.ChunkedArray:

@@ -47,6 +47,7 @@ from raftlog.client.cluster.retry import retry
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, place_of
 from raftlog.data.encoding import ANY_PARTITION, Layout, encode, encode_table
 from raftlog.data.groups import committed_offsets, own_transactional_id, transactional_id
+from raftlog.data.origin import origin_of
 from raftlog.data.source import offsets_of
 from raftlog.data.spans import Offsets
 from raftlog.errors import (
@@ -60,6 +61,7 @@ from raftlog.errors import (
 from raftlog.names import validate_topic_name
 from raftlog.net.rpc_transactions import OpenTransactionsRequest
 from raftlog.schemas.given import schema_of
+from raftlog.schemas.keys import Keys
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -69,7 +71,7 @@ if TYPE_CHECKING:
     from raftlog.client.cluster.producer_id_pool import Identity
     from raftlog.client.log import Log
     from raftlog.client.sync.producer import Producer
-    from raftlog.schemas.given import Schema
+    from raftlog.schemas.given import KeySchema, Schema
 
 logger = logging.getLogger("raftlog.data")
 
@@ -103,6 +105,7 @@ def write_topic(
     compression: str = "lz4",
     transaction_timeout_ms: int | None = None,
     log: Log | None = None,
+    key_schema: KeySchema | None = None,
 ) -> None:
     """See :func:`raftlog.write_topic`."""
     log = log or connect.connect()
@@ -110,6 +113,12 @@ def write_topic(
         raise ConfigError(f"null_timestamp={null_timestamp!r} is neither 'now' nor 'none'")
     if (value is None) == (schema is None):
         raise ConfigError("either value= names the column of values, or schema= says which columns they are")
+    keys: Keys | Literal["json"] | None = None
+    if key_schema is not None:
+        if key is None:
+            raise ConfigError("key_schema= says what the keys are, and key= has to name their column")
+        of_keys = schema_of(key_schema, topic, of_keys=True)
+        keys = "json" if of_keys is None else Keys(of_keys)
     layout = Layout(
         topic,
         *_limits_of(log, topic),
@@ -121,6 +130,8 @@ def write_topic(
         timestamp,
         null_timestamp == "none",
         None if schema is None else schema_of(schema, topic),
+        keys,
+        origin_of(ds),
     )
     if commit is not None:
         commit = check_commit(commit, ds)

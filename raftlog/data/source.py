@@ -17,7 +17,8 @@ from raftlog.client.cluster.io_thread import io_thread
 from raftlog.data.archive_spans import find_archived, spare_brokers
 from raftlog.data.reading import read_span, schema_of
 from raftlog.data.spans import Offsets, Span, Where, estimate_sizes, find_spans, offsets_of_spans, split_spans
-from raftlog.data.value_types import Typing
+from raftlog.data.surveying import survey
+from raftlog.data.value_types import typing_of
 from raftlog.environment import Environment
 from raftlog.errors import ConfigError, UnknownTopic
 from raftlog.record.columns import SCHEMA
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from raftlog.client.log import Log
     from raftlog.data.typed import OnError, TypedValues
     from raftlog.record.types import TopicPartition
-    from raftlog.schemas.given import Schema
+    from raftlog.schemas.given import KeySchema, Schema
 
 Isolation = Literal["read_committed", "read_uncommitted"]
 
@@ -69,7 +70,10 @@ class TopicDatasource(Datasource):
         self._spans = list(spans)
         self._columns = list(columns)
         self._isolation = isolation
-        self._typed = typed
+        self.declared = typed
+        """What the values are for the program."""
+        self.typed = typed
+        """How they are read, which a table may have changed."""
         self.group = group
         self.is_in_table = False
         """Whether a table has the records, and says where the group is."""
@@ -105,6 +109,14 @@ class TopicDatasource(Datasource):
             spare_brokers(runtime.cluster, [each for each in found if each.name in places])
         )
         self._spans = runtime.io.call(estimate_sizes(runtime.cluster, spans, self._isolation))
+        if self.declared is not None and self.declared.seen:
+            seen = survey(log, self._spans, self._isolation, self.declared.seen)
+            self.declared = self.typed = self.declared.with_seen(seen)
+
+    @property
+    def place(self) -> tuple[Bootstrap | None, list[Span], Isolation]:
+        """Where it reads what, and how."""
+        return self._bootstrap, self._spans, self._isolation
 
     def estimate_inmemory_data_size(self) -> int:
         """The size in bytes, estimated from samples."""
@@ -125,11 +137,11 @@ class TopicDatasource(Datasource):
         self, parallelism: int, per_task_row_limit: int | None = None, data_context: object = None
     ) -> list[ReadTask]:
         """About ``parallelism`` tasks of about the same size. Every call returns the same tasks."""
-        schema = schema_of(self._columns) if self._typed is None else self._typed.arrow_schema
+        schema = schema_of(self._columns) if self.typed is None else self.typed.arrow_schema
         # the number of records is unknown before they are read: markers and aborted records take offsets too
         return [
             ReadTask(
-                partial(_read, self._bootstrap, spans, self._columns, self._isolation, self._typed),
+                partial(_read, self._bootstrap, spans, self._columns, self._isolation, self.typed),
                 BlockMetadata(
                     num_rows=None,
                     size_bytes=sum(each.size for each in spans),
@@ -175,6 +187,8 @@ def read_topic(
     log: Log | None = None,
     archive: str | None = None,
     cluster: str | None = None,
+    record_columns: Sequence[str] | None = None,
+    key_schema: KeySchema | None = None,
     **options: Any,
 ) -> ray.data.Dataset:
     """See :func:`raftlog.read_topic`."""
@@ -182,7 +196,7 @@ def read_topic(
     checked, wanted = check_isolation(isolation), check_columns(columns, schema is not None)
     if on_error == "dead-letters":
         raise ConfigError("on_error='dead-letters' is for raftlog.stream: a Dataset may run several times")
-    typing = None if schema is None else Typing(schema, names, wanted, on_error)
+    typing = typing_of(schema, names, columns, on_error, record_columns, key_schema)
     if log is not None and (archive or cluster) is not None:
         raise ConfigError("log= names a running cluster, so archive= and cluster= cannot name another one")
     if archive is not None:

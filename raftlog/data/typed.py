@@ -6,27 +6,33 @@ A record that does not fit has null in all columns of the schema, the reason in 
 
 from __future__ import annotations
 
+import dataclasses
+import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from dataclasses import KW_ONLY, dataclass, replace
+from functools import cached_property
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 import pyarrow.compute as pc
 
+from raftlog.data.naming import ERROR, RAW_KEY, TOMBSTONE, VALUE, Naming, column_for
 from raftlog.errors import ConfigError, DeserializationError, InvalidRecord
 from raftlog.record.arrow import np, pa
 from raftlog.record.columns import SCHEMA
+from raftlog.schemas.inferring import Widens, never, schema_for
 from raftlog.schemas.json_schema import JsonSchema
-from raftlog.schemas.value_schema import ValueSchema, take_rows
+from raftlog.schemas.keys import Keys
+from raftlog.schemas.value_schema import ValueSchema, decode_present, spread, take_rows
+
+if TYPE_CHECKING:
+    from raftlog.data.surveying import Seen
+
+logger = logging.getLogger("raftlog.data")
 
 OnError: TypeAlias = Literal["column", "raise", "dead-letters"]
 
-ERROR: Final = "_error"
-VALUE: Final = "_value"
-PREFIX: Final = "value_"
-"""Before the name of a field that a column of every record has."""
 KEEP: Final = "map_batches(…, batch_format='pyarrow') keeps columns as they are"
 """What to do about columns that numpy lacks."""
-_TAKEN: Final = frozenset({*SCHEMA.names, ERROR, VALUE})
 _PLACE: Final = ("topic", "partition", "offset")
 
 
@@ -36,29 +42,94 @@ class TypedValues:
 
     Args:
         schema: what they are.
-        columns: the other columns.
+        columns: the record's columns with plain names. None: see :mod:`~raftlog.data.naming`.
         on_error: what happens to those that do not fit.
+        marked: the record's columns with an underscore.
+        keys: what the keys are. None: bytes.
+        seen: of which the schemas were made, where the user has given none.
     """
 
     schema: ValueSchema
-    columns: tuple[str, ...]
+    columns: tuple[str, ...] | None
     on_error: OnError
+    _: KW_ONLY
+    marked: tuple[str, ...] = ()
+    keys: Keys | None = None
+    seen: Seen = dataclasses.field(default_factory=dict)
+
+    @cached_property
+    def naming(self) -> Naming:
+        """What the columns are called."""
+        return Naming.of([each.name for each in self.schema.kind], self.columns, self.marked)
 
     @property
     def wanted(self) -> list[str]:
         """The columns of records that have to be read."""
+        names = [name for name in self.naming.record.values() if name != TOMBSTONE]
+        if self.keys is not None:
+            names += ["key", "headers"] if self.keys.schema.reads_headers else ["key"]
         more = ("headers",) if self.schema.reads_headers else ()
-        return list(dict.fromkeys((*self.columns, "value", *_PLACE, *more)))
+        return list(dict.fromkeys((*names, "value", *_PLACE, *more)))
 
-    @property
+    @cached_property
     def arrow_schema(self) -> pa.Schema:
         """What :meth:`convert` returns."""
-        kind = self.schema.kind
-        fields = [SCHEMA.field(name) for name in self.columns]
-        fields += [pa.field(name, kind.field(number).type) for number, name in enumerate(column_names(kind))]
+        own = {each.name: each for each in (*SCHEMA, pa.field(TOMBSTONE, pa.bool_()))}
+        if self.keys is not None:
+            own["key"] = pa.field("key", self.keys.type)
+        fields = [own[name].with_name(column) for column, name in self.naming.record.items()]
+        fields += [
+            pa.field(column, each.type)
+            for column, each in zip(self.naming.fields, self.schema.kind, strict=True)
+        ]
         if self.on_error == "column":
-            fields += [pa.field(ERROR, pa.string()), pa.field(VALUE, pa.binary())]
+            fields.append(pa.field(ERROR, pa.string()))
+            fields += [pa.field(VALUE, pa.binary())] if VALUE not in self.naming.record else []
+            fields += [pa.field(RAW_KEY, pa.binary())] if self.keys is not None else []
         return pa.schema(fields)
+
+    def with_seen(self, seen: Seen) -> TypedValues:
+        """The same for more records."""
+        return self._inferred(seen, {}, never)
+
+    def for_table(self, table: pa.Schema, widens: Widens) -> TypedValues:
+        """The same with the types of a table, where the user has given none."""
+        columns = self.arrow_schema.names
+        names = zip(columns, self.naming.in_table(columns, table.names), strict=True)
+        return self._inferred(
+            self.seen, {one: table.field(other).type for one, other in names if other in table.names}, widens
+        )
+
+    def _inferred(self, seen: Seen, present: dict[str, pa.DataType], widens: Widens) -> TypedValues:
+        schema, keys = self.schema, self.keys
+        if "value" in seen:
+            types = {
+                name: present[column] for column, name in self.naming.fields.items() if column in present
+            }
+            schema = schema_for(seen["value"], types, widens)
+        if "key" in seen:
+            kinds = [present.get(column) for column, name in self.naming.record.items() if name == "key"]
+            types = {
+                each.name: each.type for kind in kinds if isinstance(kind, pa.StructType) for each in kind
+            }
+            keys = Keys(schema_for(seen["key"], types, widens))
+        return replace(self, schema=schema, keys=keys, seen=seen)
+
+    def decode(self, table: pa.Table) -> tuple[pa.StructArray, pa.Array | None, dict[int, str]]:
+        """The fields and typed keys of a table with the columns :attr:`wanted`, and why rows do not fit."""
+        reads_headers = self.schema.reads_headers or (
+            self.keys is not None and self.keys.schema.reads_headers
+        )
+        headers = _whole(table.column("headers")) if reads_headers else None
+        columns, unfit = decode_present(self.schema, _whole(table.column("value")), headers)
+        if self.keys is None:
+            return columns, None, unfit
+        keys, reasons = self.keys.decode(_whole(table.column("key")), headers)
+        if reasons:
+            fits = np.ones(len(keys), bool)
+            fits[[*reasons]] = False
+            columns = spread(take_rows(columns, np.flatnonzero(fits)), fits)
+        return columns, keys, unfit | {row: f"key: {reason}" for row, reason in reasons.items()}
 
     def convert(self, table: pa.Table) -> pa.Table:
         """Decode the values of a table with the columns :attr:`wanted`.
@@ -66,26 +137,31 @@ class TypedValues:
         Raises:
             DeserializationError: with on_error="raise", a value does not fit.
         """
-        values = _whole(table.column("value"))
-        present, rows = values, np.arange(len(values))
-        headers = _whole(table.column("headers")) if self.schema.reads_headers else None
-        if values.null_count:
-            rows = np.flatnonzero(values.is_valid().to_numpy(zero_copy_only=False))
-            present = values.drop_null()
-            headers = None if headers is None else take_rows(headers, rows)
-        columns, reasons = self.schema.decode(present, headers)
-        unfit = {int(rows[number]): reason for number, reason in reasons.items()}
+        columns, keys, unfit = self.decode(table)
         if unfit and self.on_error == "raise":
             raise _error(table, *min(unfit.items()))
-        if values.null_count:
-            places = np.zeros(len(values), np.int64)
-            places[rows] = np.arange(len(rows))
-            columns = columns.take(pa.array(places, mask=values.is_null().to_numpy(zero_copy_only=False)))
-        made = [table.column(name) for name in self.columns] + columns.flatten()
+        values = table.column("value")
+        own = dict(zip(table.column_names, table.columns, strict=True)) | {TOMBSTONE: values.is_null()}
+        made = {
+            column: keys if name == "key" and keys is not None else own[name]
+            for column, name in self.naming.record.items()
+        }
+        made |= zip(self.naming.fields, columns.flatten(), strict=True)
         if self.on_error == "column":
-            made += _explained(values, unfit)
-        found = pa.Table.from_arrays(made, schema=self.arrow_schema)
-        if unfit and self.on_error == "dead-letters":
+            made[ERROR], raw = _explained(values, unfit)
+            made.setdefault(VALUE, raw)
+            if keys is not None:
+                made[RAW_KEY] = pc.if_else(keys.is_null(), own["key"], pa.scalar(None, pa.binary()))
+            if unfit:
+                logger.warning(
+                    "%s. Records near it that do not fit: %d of %d. Their fields are null, and %s says why",
+                    _error(table, *min(unfit.items())).message,
+                    len(unfit),
+                    len(table),
+                    ERROR,
+                )
+        found = pa.Table.from_arrays([*made.values()], schema=self.arrow_schema)
+        if unfit and self.on_error == "dead-letters" and made:
             return found.take(pa.array(np.delete(np.arange(len(found)), [*unfit])))
         return found
 
@@ -95,7 +171,7 @@ def _whole(column: pa.ChunkedArray) -> pa.Array:
     return array if isinstance(array, pa.Array) else pa.concat_arrays(array.chunks)
 
 
-def _explained(values: pa.BinaryArray, unfit: dict[int, str]) -> list[pa.Array]:
+def _explained(values: pa.ChunkedArray, unfit: dict[int, str]) -> list[pa.Array]:
     """The columns for records that do not fit."""
     if not unfit:
         return [pa.nulls(len(values), pa.string()), pa.nulls(len(values), pa.binary())]
@@ -117,22 +193,8 @@ def _error(table: pa.Table, row: int, reason: str) -> DeserializationError:
     )
 
 
-def column_names(kind: pa.StructType) -> list[str]:
-    """The columns for the fields of a schema.
-
-    Raises:
-        ConfigError: two fields would be in the same column.
-    """
-    names = [kind.field(number).name for number in range(kind.num_fields)]
-    found = [f"{PREFIX}{name}" if name in _TAKEN else name for name in names]
-    if len(set(found)) < len(found):
-        twice = next(name for name in found if found.count(name) > 1)
-        raise ConfigError(f"two fields of the schema would be in column {twice!r}")
-    return found
-
-
 def values_of(
-    table: pa.Table, schema: ValueSchema | None, others: Sequence[str | None]
+    table: pa.Table, schema: ValueSchema | None, others: Sequence[str | None], tombstones: str | None = None
 ) -> pa.LargeBinaryArray:
     """Encode columns as values.
 
@@ -141,20 +203,21 @@ def values_of(
             that it has when it is read.
         schema: what to write. None: objects with all columns.
         others: names of columns that say something else about a record.
+        tombstones: the column that says which rows are tombstones, if any.
 
     Raises:
         ConfigError: a column is missing, or has a type that JSON lacks.
         InvalidRecord: a row does not fit the schema.
     """
     if schema is None:
-        left_out = {*others, ERROR, VALUE}
+        left_out = {*others, ERROR, VALUE, RAW_KEY}
         plain = {name: plain_column(table, name) for name in table.column_names if name not in left_out}
         schema = JsonSchema.of_arrow(pa.schema({name: each.type for name, each in plain.items()}))
     kind = schema.kind
     parts, given = [], []
-    for number, typical in enumerate(column_names(kind)):
-        field = kind.field(number)
-        name = typical if typical in table.column_names else field.name
+    names = {each.name for each in kind}
+    for field in kind:
+        name = column_for(field.name, names, table.column_names)
         if name in table.column_names:
             parts.append(_cast(plain_column(table, name), field))
             given.append(parts[-1])
@@ -172,15 +235,30 @@ def values_of(
     without = np.full(len(columns), bool(schema.required and given))
     for part in given:
         without &= part.is_null().to_numpy(zero_copy_only=False)
+    if tombstones is not None:
+        without = table.column(tombstones).fill_null(False).to_numpy()
     written = ~without if raw is None else ~without & raw.is_null().to_numpy(zero_copy_only=False)
     if written.all():
         return schema.encode(columns)
-    rows = np.flatnonzero(written)
-    made = schema.encode(take_rows(columns, rows))
-    places = np.zeros(len(columns), np.int64)
-    places[rows] = np.arange(len(rows))
-    values = made.take(pa.array(places, mask=~written))
+    values = spread(schema.encode(take_rows(columns, np.flatnonzero(written))), written)
     return values if raw is None else pc.coalesce(values, raw)
+
+
+def keys_of(table: pa.Table, name: str, keys: Keys | Literal["json"]) -> pa.LargeBinaryArray:
+    """Encode a column as keys. Those that did not fit when they were read are written as they were.
+
+    Raises:
+        ConfigError, InvalidRecord: as :func:`values_of`.
+    """
+    column = plain_column(table, name)
+    if not isinstance(keys, Keys):
+        if not pa.types.is_struct(column.type) and column.null_count < len(column):
+            raise InvalidRecord(f"key_schema='json' makes objects of structs, and {name!r} is {column.type}")
+        keys = Keys(JsonSchema.of_arrow(pa.schema(column.type if column.type.num_fields else [])))
+    made = keys.encode(column)
+    if RAW_KEY not in table.column_names:
+        return made
+    return pc.coalesce(made, _whole(table.column(RAW_KEY).cast(pa.large_binary())))
 
 
 def _raw_values(table: pa.Table) -> pa.LargeBinaryArray | None:
@@ -189,7 +267,8 @@ def _raw_values(table: pa.Table) -> pa.LargeBinaryArray | None:
         return None
     if VALUE not in table.column_names:
         raise InvalidRecord(f"rows have an {ERROR!r} and no {VALUE!r}: leave them out, or keep both columns")
-    return _whole(table.column(VALUE).cast(pa.large_binary()))
+    raw = table.column(VALUE).cast(pa.large_binary())
+    return _whole(pc.if_else(table.column(ERROR).is_valid(), raw, pa.scalar(None, pa.large_binary())))
 
 
 def plain_column(table: pa.Table, name: str) -> pa.Array:
@@ -203,7 +282,12 @@ def plain_column(table: pa.Table, name: str) -> pa.Array:
         return array
     shape = getattr(array.type, "shape", None)
     if shape is None:
-        raise InvalidRecord(f"column {name!r} holds {array.type}, of which no value can be made; {KEEP}")
+        try:  # Ray pickles lists of structs
+            return pa.array(array.to_pylist())
+        except (pa.ArrowException, TypeError, ValueError):
+            raise InvalidRecord(
+                f"column {name!r} holds {array.type}, of which no value can be made; {KEEP}"
+            ) from None
     if len(shape) > 1:
         return pa.array([None if each is None else np.asarray(each).tolist() for each in array.to_pylist()])
     storage = array.storage

@@ -9,12 +9,15 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from raftlog.client import connect
 from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter, topic_for
+from raftlog.data.naming import ERROR
 from raftlog.data.sink import all_or_nothing, write_topic
 from raftlog.data.source import Isolation, TopicDatasource, dataset_of
-from raftlog.data.typed import ERROR, TypedValues
+from raftlog.data.typed import TypedValues
 from raftlog.record.arrow import pa
 from raftlog.record.columns import SCHEMA
 from raftlog.record.types import Record
@@ -29,9 +32,17 @@ _ABOUT: Final = ("topic", "partition", "offset", "headers", ERROR)
 
 
 def write_dead_letters(
-    log: Log, spans: Sequence[Span], isolation: Isolation, typed: TypedValues, group: str
+    log: Log,
+    spans: Sequence[Span],
+    isolation: Isolation,
+    typed: TypedValues,
+    group: str,
+    done: TypedValues | None = None,
 ) -> None:
     """Write what does not fit in these spans, if anything, to the dead-letter topics of their topics.
+
+    Args:
+        done: what does not fit this has been written already.
 
     Raises:
         As :func:`raftlog.write_topic`.
@@ -40,7 +51,7 @@ def write_dead_letters(
     for span in spans:
         by_topic[span.topic].append(span)
     for topic, some in by_topic.items():
-        letters = DeadLetters(typed.schema, tuple(SCHEMA.names), "column", group)
+        letters = DeadLetters(typed.schema, tuple(SCHEMA.names), "column", group, done, keys=typed.keys)
         found = dataset_of(TopicDatasource(log.bootstrap, some, _COLUMNS, isolation, letters), {})
         with all_or_nothing(found.context):
             found = found.materialize()
@@ -59,21 +70,37 @@ def write_dead_letters(
             )
 
 
+def write_further_dead_letters(source: TopicDatasource, typed: TypedValues) -> None:
+    """Write the dead letters that a batch has in addition if it is read in this way, as for a table.
+
+    Raises:
+        As :func:`raftlog.write_topic`.
+    """
+    done, (bootstrap, spans, isolation) = source.declared, source.place
+    if done is not None and typed.on_error == "dead-letters" and typed.arrow_schema != done.arrow_schema:
+        assert bootstrap is not None, "only streams have dead letters"
+        assert source.group is not None, "only streams have dead letters"
+        write_dead_letters(connect.log_of(bootstrap), spans, isolation, typed, source.group, done)
+
+
 @dataclass(frozen=True)
 class DeadLetters(TypedValues):
     """Reads only what does not fit, as dead letters of a group."""
 
     group: str
+    done: TypedValues | None = None
 
-    @property
+    @cached_property
     def arrow_schema(self) -> pa.Schema:
         """What :meth:`convert` returns."""
         return pa.schema([SCHEMA.field(name) for name in _COLUMNS])
 
     def convert(self, table: pa.Table) -> pa.Table:
         """See :meth:`TypedValues.convert`."""
-        whole = TypedValues(self.schema, self.columns, self.on_error).convert(table)
-        unfit = whole.filter(whole.column(ERROR).is_valid())
+        *_, reasons = self.decode(table)
+        rows = sorted(reasons.keys() - (self.done.decode(table)[2] if self.done and reasons else ()))
+        errors = pa.array([reasons[row] for row in rows], pa.string())
+        unfit = table.take(pa.array(rows, pa.int64())).append_column(ERROR, errors)
         headers = [self._headers(row) for row in unfit.select(_ABOUT).to_pylist()]
         columns = {name: unfit.column(name) for name in _COLUMNS}
         columns["headers"] = pa.array(headers, SCHEMA.field("headers").type)

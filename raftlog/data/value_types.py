@@ -1,70 +1,153 @@
-"""Finds out what the values of topics are, once for a Dataset or a stream."""
+"""Finds out what the values and keys of topics are, for a Dataset or for each batch of a stream."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
-from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, get_args
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, get_args
 
-from raftlog.data.reading import read_span
-from raftlog.data.typed import OnError, TypedValues, column_names
+from raftlog.data.naming import PREFIX, check_record_columns
+from raftlog.data.surveying import Seen, survey
+from raftlog.data.typed import OnError, TypedValues
 from raftlog.errors import ConfigError
+from raftlog.record.columns import SCHEMA
 from raftlog.schemas.given import schema_of
-from raftlog.schemas.inferring import infer_schema
+from raftlog.schemas.inferring import check_objects, schema_for
+from raftlog.schemas.keys import Keys
+from raftlog.schemas.registry import Registry, UnknownSchema
+from raftlog.schemas.shapes import Objects
+from raftlog.schemas.value_schema import ValueSchema
 
 if TYPE_CHECKING:
     from raftlog.client.log import Log
     from raftlog.data.spans import Span
 
-SAMPLE_SPANS: Final = 16
-SAMPLE_RECORDS: Final = 500
-"""Of the beginning and of the end of each span."""
+logger = logging.getLogger("raftlog.data")
+
+
+def typing_of(
+    schema: Any,
+    topics: Sequence[str],
+    columns: Sequence[str] | None,
+    on_error: OnError,
+    record_columns: Sequence[str] | None = None,
+    key_schema: Any = None,
+    is_stream: bool = False,
+) -> Typing | None:
+    """What these arguments of :func:`raftlog.read_topic` say. None: values stay bytes.
+
+    Raises:
+        As :class:`Typing`, and ConfigError: they do not go together.
+    """
+    if schema is None:
+        if record_columns is not None or key_schema is not None:
+            raise ConfigError("record_columns= and key_schema= need a schema=; without one, use columns=")
+        return None
+    if record_columns is None:
+        plain = [name for name in SCHEMA.names if name != "value"] if columns is None else columns
+        return Typing(schema, topics, plain, on_error, (), key_schema, is_stream)
+    if columns is not None:
+        raise ConfigError("record_columns= takes the place of columns=: give one of them")
+    return Typing(schema, topics, None, on_error, check_record_columns(record_columns), key_schema, is_stream)
 
 
 class Typing:
     """What a user has said of the values.
 
     Args:
-        schema: see :func:`raftlog.schemas.given.schema_of`.
+        schema, key_schema: see :func:`raftlog.schemas.given.schema_of`.
         topics: those that are read. A registry has the schema of the first one.
-        columns: the other columns to read.
+        columns, marked: the record's columns, as in :class:`~raftlog.data.typed.TypedValues`.
         on_error: what happens to values that do not fit.
+        is_stream: more records may come, so it is no mistake if none is JSON now.
 
     Raises:
         As :func:`raftlog.schemas.given.schema_of`, and ConfigError: there is no such way.
     """
 
-    def __init__(self, schema: Any, topics: Sequence[str], columns: Sequence[str], on_error: OnError) -> None:
+    def __init__(
+        self,
+        schema: Any,
+        topics: Sequence[str],
+        columns: Sequence[str] | None,
+        on_error: OnError,
+        marked: Sequence[str] = (),
+        key_schema: Any = None,
+        is_stream: bool = False,
+    ) -> None:
         if on_error not in get_args(OnError):
             raise ConfigError(
                 f"on_error={on_error!r} must be one of {', '.join(map(repr, get_args(OnError)))}"
             )
-        self._schema = schema_of(schema, next(iter(topics), ""))
-        self._columns = tuple(columns)
+        if key_schema is not None and "key" not in (*(columns or ()), *marked):
+            raise ConfigError("key_schema= says what the column 'key' is, and that is not read")
+        self._given = {"value": schema} | ({} if key_schema is None else {"key": key_schema})
+        self._topics = list(topics) or [""]
+        self._columns = None if columns is None else tuple(columns)
+        self._marked = tuple(marked)
         self._on_error = on_error
-        if self._schema is not None:
-            column_names(self._schema.kind)
+        self._is_stream = is_stream
+        self._warned: set[str] = set()
+        self._schemas = {name: self._ask(name) for name in self._given}
+        self._seen: Seen = {name: Objects() for name, each in self._schemas.items() if each is None}
+        self._typed()
 
     def of(self, log: Log | None, spans: Sequence[Span], isolation: str) -> TypedValues:
-        """What the values of these spans are. The fields of schema="json" are those of the first spans that
-        have records."""
-        schema = self._schema
-        if schema is None:
-            values = list(_sample(log, spans, isolation))
-            schema = infer_schema(values)
-            if values:
-                self._schema = schema
-        return TypedValues(schema, self._columns, self._on_error)
+        """What the values of these spans are. A registry is asked now, so it knows all that they were written
+        with. "json" has the fields of these records and of those of earlier calls."""
+        for name, given in self._given.items():
+            if isinstance(given, Registry):
+                self._schemas[name] = self._ask(name)
+        self._seen = survey(log, spans, isolation, self._seen)
+        if not self._is_stream:
+            for name, objects in self._seen.items():
+                check_objects(objects, "schema" if name == "value" else "key_schema")
+        typed = self._typed()
+        self._warn_of_other_topics(typed.schema)
+        return typed
 
+    def _ask(self, name: str) -> ValueSchema | None:
+        return schema_of(self._given[name], self._topics[0], name == "key")
 
-def _sample(log: Log | None, spans: Sequence[Span], isolation: str) -> Iterator[bytes]:
-    """Some values of the largest spans."""
-    for span in sorted(spans, key=lambda each: each.start - each.end)[:SAMPLE_SPANS]:
-        middle = max(span.start, span.end - SAMPLE_RECORDS)
-        first = span.between(span.start, min(span.end, span.start + SAMPLE_RECORDS, middle))
-        for part in (first, span.between(middle, span.end)):
-            if part.start < part.end:
-                tables = read_span(log, replace(part, table_offsets=0), ["value"], isolation)
-                values = (value for table in tables for value in table.column("value").to_pylist())
-                yield from islice((value for value in values if value is not None), SAMPLE_RECORDS)
+    def _typed(self) -> TypedValues:
+        schemas = {name: each or schema_for(self._seen[name]) for name, each in self._schemas.items()}
+        keys = Keys(schemas["key"]) if "key" in schemas else None
+        typed = TypedValues(
+            schemas["value"], self._columns, self._on_error, marked=self._marked, keys=keys, seen=self._seen
+        )
+        for field in typed.naming.displaced:
+            if self._is_news(field):
+                logger.warning(
+                    "field %r of the values is in column %r of this Dataset. With record_columns=[…] in the "
+                    "place of columns= it has its own name, and the record's columns begin with an "
+                    "underscore. Tables get those names in any case, unless they have been filled with these",
+                    field,
+                    PREFIX + field,
+                )
+        return typed
+
+    def _warn_of_other_topics(self, schema: ValueSchema) -> None:
+        given = self._given["value"]
+        if not isinstance(given, Registry) or given.subject is not None:
+            return
+        for topic in self._topics[1:]:
+            with suppress(UnknownSchema):
+                other = schema_of(given, topic)
+                lost = (
+                    [each.name for each in other.kind if schema.kind.get_field_index(each.name) < 0]
+                    if other
+                    else []
+                )
+                if lost and self._is_news(f"{topic} {lost}"):
+                    logger.warning(
+                        "the columns are those of topic %r, so fields %s of %r are left out: read it apart",
+                        self._topics[0],
+                        lost,
+                        topic,
+                    )
+
+    def _is_news(self, what: str) -> bool:
+        is_news = what not in self._warned
+        self._warned.add(what)
+        return is_news

@@ -133,11 +133,13 @@ def test_what_is_there(log: raftlog.Log, topic: str) -> None:
     with log.producer() as producer:
         for number in range(1200):
             producer.send(
-                "there", b'{"id":%d,%s"x":[1]}' % (number, b'"late":true,' if number > 1190 else b"")
+                "there", b'{"id":%d,%s"x":[1]}' % (number, b'"late":true,' if number == 600 else b"")
             )
     first = typing.of(log, spans_of(log, "there"), "read_committed")
     assert first.arrow_schema.names == ["offset", "id", "x", "late", "_error", "_value"]
-    assert typing.of(log, spans_of(log, topic), "read_committed").schema is first.schema, "for a whole stream"
+    later = typing.of(log, spans_of(log, topic), "read_committed").arrow_schema
+    assert later.names == ["offset", "id", "x", "late", "amount", "value_timestamp", "_error", "_value"]
+    assert (first.arrow_schema.field("id").type, later.field("id").type) == (pa.int64(), pa.string())
     table = read(log, "there", "json", ["offset"])
     assert table["_error"].null_count == 1200
     assert table["id"].to_pylist() == [*range(1200)]

@@ -1,0 +1,52 @@
+"""Gives columns back what they lose as numpy's arrays, which is how ``map_batches`` passes them by default.
+
+numpy has no null among numbers, so null becomes NaN and integers become doubles. Its times have no zone.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pyarrow.compute as pc
+
+from raftlog.record.arrow import pa
+from raftlog.schemas.json_rows import EXACT_MAX
+
+
+def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:
+    """The rows with null for NaN, and with the types that their columns were read with, where numpy explains
+    the difference. NaN is null in new columns too, because that is what is computed from it."""
+    for number, field in enumerate(rows.schema):
+        before = read.field(field.name).type if field.name in read.names else pa.null()
+        given = rows.column(number)
+        if _has_floats(field.type) or pa.types.is_temporal(field.type):
+            rows = rows.set_column(number, field.name, _column(given.combine_chunks(), before))
+    return rows
+
+
+def _has_floats(kind: pa.DataType) -> bool:
+    parts = (kind.field(number).type for number in range(kind.num_fields))
+    return pa.types.is_floating(kind) or any(_has_floats(each) for each in parts)
+
+
+def _column(array: pa.Array, before: pa.DataType) -> pa.Array:
+    kind, kinds = array.type, pa.types
+    mask = array.is_null() if array.null_count else None
+    if kinds.is_struct(kind) and kind.num_fields:
+        known = {each.name: each.type for each in before} if kinds.is_struct(before) else {}
+        names = [each.name for each in kind]
+        parts = [_column(array.field(name), known.get(name, pa.null())) for name in names]
+        return pa.StructArray.from_arrays(parts, names, mask=mask)
+    if kinds.is_list(kind) or kinds.is_large_list(kind):
+        whole = pa.concat_arrays([array])  # pyarrow takes no mask with the offsets of a slice
+        item = before.value_type if kinds.is_list(before) or kinds.is_large_list(before) else pa.null()
+        return type(whole).from_arrays(whole.offsets, _column(whole.values, item), mask=mask)
+    if kinds.is_timestamp(kind) and kind.tz is None and kinds.is_timestamp(before):
+        return array.cast(pa.timestamp(kind.unit, before.tz))
+    if not (kinds.is_float32(kind) or kinds.is_float64(kind)):
+        return array
+    array = pc.if_else(pc.is_nan(array), pa.scalar(None, kind), array)
+    if kinds.is_integer(before) and array.null_count and (pc.max(pc.abs(array)).as_py() or 0) < EXACT_MAX:
+        with suppress(pa.ArrowInvalid):  # the function has made fractions
+            return array.cast(before)
+    return array

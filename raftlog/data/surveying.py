@@ -1,0 +1,64 @@
+"""Looks at all records of a read for ``schema="json"``, before it runs: every block needs the same columns,
+and a sample would make them a matter of chance."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import ceil
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from raftlog.client import connect
+from raftlog.data.reading import read_span
+from raftlog.data.spans import Span, split_spans
+from raftlog.schemas.framing import without_ids
+from raftlog.schemas.shapes import Objects
+
+if TYPE_CHECKING:
+    from raftlog.client.cluster.cluster_client import Bootstrap
+    from raftlog.client.log import Log
+
+Seen: TypeAlias = Mapping[str, Objects]
+"""What "value" and "key" have been, as far as they have no schema."""
+
+TASK_BYTES: Final = 32 * 1024 * 1024
+"""Up to this size the caller looks itself, which takes less time than to start tasks."""
+TASKS_MAX: Final = 1_000
+
+
+def survey(log: Log | None, spans: Sequence[Span], isolation: str, before: Seen) -> Seen:
+    """What has been seen before, which is not changed, together with the records of these spans."""
+    if not before:
+        return before
+    tasks = min(ceil(sum(each.size for each in spans) / TASK_BYTES), TASKS_MAX)
+    if tasks <= 1:
+        parts = [_look(log, spans, isolation, [*before])]
+    else:
+        import ray
+
+        bootstrap, task = None if log is None else log.bootstrap, ray.remote(_look_in_task)
+        running = [task.remote(bootstrap, some, isolation, [*before]) for some in split_spans(spans, tasks)]
+        try:
+            parts = ray.get(running)
+        except BaseException:
+            for each in running:
+                ray.cancel(each)
+            raise
+    seen = {name: Objects() for name in before}
+    for part in (before, *parts):
+        for name, objects in part.items():
+            seen[name].merge(objects)
+    return seen
+
+
+def _look_in_task(bootstrap: Bootstrap | None, spans: list[Span], isolation: str, names: list[str]) -> Seen:
+    return _look(None if bootstrap is None else connect.log_of(bootstrap), spans, isolation, names)
+
+
+def _look(log: Log | None, spans: Sequence[Span], isolation: str, names: list[str]) -> Seen:
+    seen = {name: Objects() for name in names}
+    for span in spans:
+        for table in read_span(log, span, names, isolation) if span.start < span.end else ():
+            for name, objects in seen.items():
+                chunks = (without_ids(chunk.drop_null()) for chunk in table.column(name).chunks)
+                objects.learn(value for chunk in chunks for value in chunk.to_numpy(zero_copy_only=False))
+    return seen

@@ -1,0 +1,181 @@
+"""Columns of the record and of the value never meet, in a Dataset, a topic or a table."""
+
+from __future__ import annotations
+
+import json
+import logging
+from datetime import UTC, datetime
+
+import pyarrow as pa
+import pytest
+from confluent_kafka.schema_registry import Schema
+from ray.data.block import BlockAccessor
+
+import raftlog
+from raftlog.data.encoding import Layout, encode
+from raftlog.data.naming import Naming
+from raftlog.data.origin import Origin, prepare_for_table
+from raftlog.data.source import TopicDatasource
+from raftlog.data.typed import plain_column
+from raftlog.data.value_types import typing_of
+from raftlog.errors import ConfigError
+from raftlog.record.codec import decode_batch
+from raftlog.schemas import Registry
+from tests.data.data_kit import spans_of
+
+USUAL = ["key", "topic", "partition", "offset", "timestamp", "headers"]
+MARKED = [f"_{name}" for name in USUAL]
+RECORDS = [
+    (b'{"id":1}', b'{"timestamp":"noon","value":20.5}'),
+    (b'{"id":2}', None),
+    (b"3", b'{"timestamp":"night","value":1}'),
+    (None, b"{"),
+]
+
+
+@pytest.fixture(scope="module")
+def topic(log):
+    log.create_topic("readings", partitions=1)
+    with log.producer() as producer:
+        for key, value in RECORDS:
+            producer.send("readings", value, key=key)
+    return "readings"
+
+
+def read(log, topic, schema="json", columns=None, **options):
+    spans = spans_of(log, topic)
+    typed = typing_of(schema, [topic], columns, "column", **options).of(log, spans, "read_committed")
+    (task,) = TopicDatasource(log.bootstrap, spans, [], "read_committed", typed).get_read_tasks(1)
+    return pa.concat_tables(task()), Origin(typed.arrow_schema, typed.naming)
+
+
+def test_fields_have_their_own_names(log, topic, caplog) -> None:
+    rows, _ = read(log, topic, record_columns=["_timestamp", "tombstone"])
+    assert rows.column_names == ["_timestamp", "_tombstone", "timestamp", "value", "_error", "_value"]
+    assert rows["value"].to_pylist() == [20.5, None, 1.0, None]
+    assert rows["_tombstone"].to_pylist() == [False, True, False, False]
+    (said,) = [each.getMessage() for each in caplog.records if each.name == "raftlog.data"]
+    assert said.startswith("readings[0] offset 3 does not fit the schema: not JSON")
+
+
+def test_plain_names_stay_with_a_warning(log, topic, caplog) -> None:
+    assert read(log, topic)[0].column_names == [*USUAL, "value_timestamp", "value_value", "_error", "_value"]
+    assert caplog.text.count("With record_columns=[…]") == 2
+
+
+@pytest.mark.parametrize("key_schema", ["json", pa.schema({"id": pa.int64()})])
+def test_typed_keys_and_tombstones_are_written_as_they_were(log, topic, key_schema) -> None:
+    rows, origin = read(
+        log, topic, record_columns=["key", "offset", "tombstone", "value"], key_schema=key_schema
+    )
+    assert rows["_key"].to_pylist() == [{"id": 1}, {"id": 2}, None, None]
+    assert rows["_error"][2].as_py() == "key: the value is a number, not an object"
+    assert rows["timestamp"].to_pylist() == ["noon", None, None, None]
+    layout = Layout("t", 1, 8 << 20, None, "_key", None, keys="json", origin=origin)
+    written = [each for *_, batch in encode(rows, layout) for each in decode_batch(batch, "t", 0)]
+    assert {(each.key, each.value) for each in written} == {*RECORDS}
+
+
+@pytest.mark.parametrize(
+    ("schema", "columns", "options"),
+    [
+        (None, None, {"record_columns": []}),
+        ("json", ["key"], {"record_columns": []}),
+        ("json", None, {"record_columns": "key"}),
+        ("json", None, {"record_columns": ["time"]}),
+        ("json", None, {"record_columns": [], "key_schema": "json"}),
+    ],
+)
+def test_arguments_that_do_not_go_together(schema, columns, options) -> None:
+    with pytest.raises(ConfigError, match=r"record_columns=|key_schema="):
+        typing_of(schema, ["t"], columns, "column", **options)
+
+
+@pytest.mark.parametrize(
+    ("plain", "marked", "fields", "table", "names"),
+    [
+        (USUAL, [], ["id"], [], [*USUAL, "id"]),
+        (USUAL, [], ["timestamp", "value"], ["timestamp", "value"], [*MARKED, "timestamp", "value"]),
+        (USUAL, [], ["id"], [*MARKED, "timestamp"], [*MARKED, "id"]),  # an hour without the field
+        (USUAL, [], ["timestamp"], [*USUAL, "value_timestamp"], [*USUAL, "value_timestamp"]),
+        (USUAL, [], ["timestamp"], USUAL, [*USUAL, "value_timestamp"]),  # it has the records' times
+        (["offset", "key"], [], ["value"], ["offset"], ["offset", "_key", "value"]),
+        ([], [], ["timestamp"], [], ["timestamp"]),
+        (None, USUAL, ["timestamp"], [*USUAL, "value_timestamp"], [*USUAL, "value_timestamp"]),
+        (None, ["timestamp"], ["timestamp"], USUAL, ["timestamp", "value_timestamp"]),
+        (None, ["timestamp"], ["id"], ["timestamp"], ["_timestamp", "id"]),
+        (None, [], ["key", "value_key"], ["key", "value_key"], ["key", "value_key"]),
+        (None, ["key"], ["_key"], [], ["_key", "value__key"]),
+    ],
+)
+def test_names_in_tables(plain, marked, fields, table, names) -> None:
+    naming = Naming.of(fields, plain, marked)
+    columns = [*naming.record, *naming.fields]
+    assert naming.in_table(columns, table) == names
+    assert naming.in_table(columns, [*table, *names]) == names, "also when the table has got them"
+
+
+def test_what_numpy_loses_comes_back() -> None:
+    pairs = [[{"key": "a", "value": b"1"}], []]
+    at = pa.array([datetime(2026, 1, 1, tzinfo=UTC), None], pa.timestamp("us", "UTC"))
+    rows = pa.table(
+        {"price": [1.5, None], "count": [None, 2], "at": at, "headers": pairs, "sizes": [[1.5, None], []]}
+    )
+    made = BlockAccessor.batch_to_arrow_block(BlockAccessor.for_block(rows).to_batch_format("numpy"))
+    made = pa.table({name: plain_column(made, name) for name in made.column_names})
+    restored = Origin(rows.schema, through_numpy=True).restore(made)
+    assert restored.to_pylist() == rows.to_pylist()
+    assert restored.schema.types[:3] == rows.schema.types[:3]
+
+
+def test_a_stream_asks_the_registry_for_each_batch(log, topic) -> None:
+    registry = Registry("mock://growing")
+    names = []
+
+    def add(name):
+        names.append({"name": name, "type": "long"})
+        schema = Schema(json.dumps({"type": "record", "name": "R", "fields": names}), "AVRO")
+        registry.connection()._client.register_schema("t-value", schema)
+
+    add("id")
+    typing = typing_of(registry, ["t"], None, "raise", [], is_stream=True)
+    add("city")
+    assert typing.of(log, [], "read_committed").arrow_schema.names == ["id", "city"]
+
+
+def test_a_stream_goes_on_after_a_batch_without_json(log, topic) -> None:
+    spans = [each.between(3, 4) for each in spans_of(log, topic)]
+    typed = typing_of("json", [topic], None, "column", [], is_stream=True).of(log, spans, "read_committed")
+    (task,) = TopicDatasource(log.bootstrap, spans, [], "read_committed", typed).get_read_tasks(1)
+    assert [row["_value"] for table in task() for row in table.to_pylist()] == [b"{"]
+
+
+@pytest.mark.ray
+@pytest.mark.usefixtures("ray_data")
+def test_reading_for_a_table_on_ray(log, topic, monkeypatch, caplog) -> None:
+    caplog.set_level(logging.ERROR)
+    table = pa.schema({"timestamp": pa.string(), "value": pa.int64()})
+    with monkeypatch.context() as patched:
+        patched.setattr("raftlog.data.surveying.TASK_BYTES", 1)  # so tasks look at the records
+        batch = next(raftlog.stream(topic, group="g", schema="json", on_error="dead-letters", log=log))
+    origin = prepare_for_table(batch, table, record_columns=["tombstone"])
+    assert (origin.is_direct, origin.added) == (True, ("_tombstone",))
+    rows = origin.for_table(pa.Table.from_pylist(batch.take_all()), table.names)
+    assert rows.select(["_offset", "_tombstone", "value"]).to_pydict() == {
+        "_offset": [1, 2],
+        "_tombstone": [True, False],
+        "value": [None, 1],
+    }
+    with log.consumer("readings.dead") as consumer:
+        assert [each.value for each in consumer.records(until="end")] == [RECORDS[3][1], RECORDS[0][1]]
+
+    log.create_topic("copy")
+    readings = raftlog.read_topic(
+        topic, schema="json", record_columns=["key", "tombstone", "headers"], key_schema="json", log=log
+    )
+    same = readings.map_batches(lambda columns: columns)
+    origin = prepare_for_table(same, table)
+    assert (origin.is_direct, origin.through_numpy) == (False, True)
+    raftlog.write_topic(same, "copy", schema="json", key="_key", key_schema="json", log=log)
+    with log.consumer("copy") as consumer:
+        assert {(each.key, each.value) for each in consumer.records(until="end")} == {*RECORDS}
