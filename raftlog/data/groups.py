@@ -23,6 +23,7 @@ from raftlog.errors import UnstableOffsets
 
 if TYPE_CHECKING:
     from raftlog.client.log import Log
+    from raftlog.net.rpc import GroupOffset
 
 logger = logging.getLogger("raftlog.data")
 
@@ -41,15 +42,20 @@ def committed_offsets(log: Log, group: str, places: Sequence[PartitionName]) -> 
         UnstableOffsets: an open transaction of another kind of producer has offsets of the group.
         UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
     """
+    return {place: row.offset for place, row in committed_rows(log, group, places).items()}
+
+
+def committed_rows(log: Log, group: str, places: Sequence[PartitionName]) -> dict[PartitionName, GroupOffset]:
+    """As :func:`committed_offsets`, with their metadata."""
     client = log._connected()
     groups = GroupAdmin(client.cluster)
     try:
-        return client.io.call(groups.committed(group, places, LOOKUP_TIMEOUT_S, PENDING_TIMEOUT_S))
+        return client.io.call(groups.committed_rows(group, places, LOOKUP_TIMEOUT_S, PENDING_TIMEOUT_S))
     except UnstableOffsets as error:
         logger.warning("%s: its driver is considered dead, and the transaction is aborted", error.message)
     with log.producer(transactional_id=transactional_id(group)):
         pass  # opening the id aborts the transaction
-    return client.io.call(groups.committed(group, places, LOOKUP_TIMEOUT_S))
+    return client.io.call(groups.committed_rows(group, places, LOOKUP_TIMEOUT_S))
 
 
 def transactional_id(group: str) -> str:

@@ -157,7 +157,13 @@ def offsets_of_spans(spans: Sequence[Span]) -> Offsets:
 
 
 def find_spans(
-    log: Log, topics: Sequence[str], start: Where, end: Where, group: str | None, isolation: str
+    log: Log,
+    topics: Sequence[str],
+    start: Where,
+    end: Where,
+    group: str | None,
+    isolation: str,
+    positions: Mapping[Any, int] | None = None,
 ) -> list[Span]:
     """Resolve one span for each partition of the topics, or several if it has gaps. They may be empty.
 
@@ -167,6 +173,7 @@ def find_spans(
         end: where to stop: the first offset that is not read.
         group: begin at its committed offsets. Waits while an open transaction may change them.
         isolation: with "read_committed" a partition ends where its first open transaction begins.
+        positions: the group's offsets, if the caller knows them.
 
     Raises:
         As :func:`resolve`.
@@ -175,9 +182,29 @@ def find_spans(
     cluster = runtime.cluster
     views = runtime.io.call(_partitions_of(cluster, topics))
     names = [TopicPartition(view.topic, view.index) for view in views]
-    committed = {} if group is None else committed_offsets(log, group, names)
+    if positions is None:
+        positions = {} if group is None else committed_offsets(log, group, names)
     finder = OffsetFinder(cluster, ISOLATIONS[isolation])
-    return runtime.io.call(_resolve_between_gaps(finder, views, start, end, committed))
+    try:
+        return runtime.io.call(_resolve_between_gaps(finder, views, start, end, positions))
+    except OffsetOutOfRange as error:
+        firsts = zip(names, runtime.io.call(finder.find_each(views, OFFSET_EARLIEST)), strict=True)
+        overtaken = {name: first for name, first in firsts if positions.get(name, first) < first}
+        if not overtaken:
+            raise
+        raise OffsetOutOfRange(
+            f"{error.message}: records are gone that group {group!r} has not processed",
+            **error.details,
+            hint=f"it goes on without them, and no record comes twice, after {_resets(group, overtaken)}",
+        ) from error
+
+
+def _resets(group: str | None, offsets: Mapping[TopicPartition, int]) -> str:
+    """The calls that set a group to these offsets, and leave its others alone."""
+    by_topic: dict[str, dict[tuple[str, int], int]] = {}
+    for (topic, partition), offset in offsets.items():
+        by_topic.setdefault(topic, {})[topic, partition] = offset
+    return "; ".join(f"log.reset_offsets({group!r}, {topic!r}, {to})" for topic, to in by_topic.items())
 
 
 async def _resolve_between_gaps(

@@ -4,6 +4,9 @@ The only state of a stream is the committed offsets of its group. If the output 
 ``commit=(group, offsets_of(batch))``, the batch is committed exactly once. Otherwise the stream commits it
 when the loop asks for the next batch: at least once, for sinks that are not topics. If the loop is left, its
 last batch is not committed.
+
+Tables have offsets of their own, which count (``tables/writing.py``). Only a write to them shows these, so a
+stream whose group follows tables returns an empty batch now and then when it has no other.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import CancelledError, Future
 from dataclasses import replace
+from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -21,24 +25,26 @@ import ray.data
 from raftlog.client import connect
 from raftlog.client.consumer.offsets import ISOLATIONS, LOOKUP_TIMEOUT_S
 from raftlog.data.archive_spans import spare_brokers
-from raftlog.data.groups import committed_offsets
+from raftlog.data.followed import Followed, OpenBatch, followed_by, nearest_ahead
 from raftlog.data.reading import wait_for_records
 from raftlog.data.sink import check_group_position
 from raftlog.data.source import Isolation, TopicDatasource, check_columns, check_isolation, dataset_of
 from raftlog.data.spans import Span, Where, estimate_sizes, find_spans, offsets_of_spans
 from raftlog.data.unfit import write_dead_letters
-from raftlog.data.value_types import Typing
+from raftlog.data.value_types import Typing, typing_of
 from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
     from raftlog.client.log import Log
     from raftlog.data.typed import OnError
-    from raftlog.schemas.given import Schema
+    from raftlog.schemas.given import KeySchema, Schema
 
 IDLE_S: Final = 5.0
 """How long a stream without new records waits for one, before it looks for new partitions."""
 POLL_S: Final = 0.25
 """Longest interval at which a stream checks whether its next batch is full."""
+ASK_TABLES_S: Final = 60.0
+"""How long a stream without new records waits until it lets its tables say whether they were rolled back."""
 
 
 class DatasetStream(Iterator[ray.data.Dataset]):
@@ -70,10 +76,12 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         self._stopped = threading.Event()
         self._waiting: Future[None] | None = None
         """Done when a record arrives."""
-        self._returned: TopicDatasource | None = None
+        self._returned: OpenBatch | None = None
         """The last batch that was returned, until it is known to be committed."""
-        spans = self._resolve(start, group)
+        self._returned_at = -inf
+        spans = find_spans(log, self._topics, start, "latest", group, isolation)
         self._positions: dict[Any, int] = offsets_of_spans(spans).starts
+        self._followed = followed_by(log, group, list(self._positions))
         self._ends = {each.name: each.end for each in spans} if until == "end" else None
         """With ``until="end"``, where the stream ends."""
 
@@ -96,7 +104,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         source = TopicDatasource(
             self._log.bootstrap, spans, self._columns, self._isolation, typed, self._group
         )
-        self._returned = source
+        self._returned, self._returned_at = OpenBatch(self._group, source.offsets), monotonic()
         return dataset_of(source, self._options)
 
     def _commit_previous(self) -> None:
@@ -105,15 +113,19 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         Raises:
             StaleOffsets: another consumer or driver commits offsets of this group.
         """
-        source, self._returned = self._returned, None
-        if source is None:
+        batch, self._returned = self._returned, None
+        if batch is None:
             return
-        given = source.offsets  # a write to a table may have changed them
-        self._positions = dict(given)
-        if committed_offsets(self._log, self._group, list(given)) != given:
-            if not source.is_in_table:
-                check_group_position(self._log, self._group, given)
-            self._log.commit_offsets(self._group, given)
+        self._positions = positions = batch.close()
+        self._followed = followed = followed_by(self._log, self._group, list(positions))
+        if {name: each.offset for name, each in followed.items()} != positions:
+            if not batch.reached:
+                check_group_position(self._log, self._group, batch.offsets)
+            moved = {
+                name: replace(followed.get(name, Followed(offset)), offset=offset).to_commit()
+                for name, offset in positions.items()
+            }
+            self._log.commit_offsets(self._group, moved)
 
     # -- the next batch --------------------------------------------------------------------------------------
 
@@ -129,13 +141,20 @@ class DatasetStream(Iterator[ray.data.Dataset]):
                 sized = self._runtime.io.call(self._sized(spans))
                 full = rows >= self._rows_max or sum(each.size for each in sized) >= self._bytes_max
                 if full or self._ends is not None or now - since >= self._seconds_max:
-                    return limit_spans(sized, self._rows_max, self._bytes_max)
+                    return limit_spans(self._up_to_table(sized), self._rows_max, self._bytes_max)
                 self._stopped.wait(min(POLL_S, self._seconds_max / 4))
+            elif self._asks_tables(now):
+                return spans
             elif self._ends is not None:
                 return None
             else:
                 self._wait_for_record(spans)
         return None
+
+    def _asks_tables(self, now: float) -> bool:
+        """Whether it is time for an empty batch. A stream that ends has at most one."""
+        is_due = now - self._returned_at >= (ASK_TABLES_S if self._ends is None else inf)
+        return is_due and any(each.tables for each in self._followed.values())
 
     async def _sized(self, spans: Sequence[Span]) -> list[Span]:
         cluster = self._runtime.cluster
@@ -163,13 +182,21 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         ]
         await wait_for_records(cluster, places, ISOLATIONS[self._isolation], IDLE_S)
 
-    def _resolve(self, start: Where, group: str | None = None) -> list[Span]:
-        return find_spans(self._log, self._topics, start, "latest", group, self._isolation)
+    def _up_to_table(self, spans: list[Span]) -> list[Span]:
+        """End where a table is that has got more than the group. Then each table has the whole batch or
+        nothing of it, which rows need that were materialized."""
+        ends = nearest_ahead(self._followed, {each.name: each.begin for each in spans})
+        if ends is None:
+            return spans
+        cut = [each.between(each.start, max(min(each.end, ends[each.name]), each.start)) for each in spans]
+        return cut if any(each.start < each.end for each in cut) else spans
 
     def _unread_spans(self) -> list[Span]:
         """All records that exist now and were not returned yet, without those behind a gap: they are in a
         later batch."""
-        parts = self._resolve(self._positions)
+        parts = find_spans(
+            self._log, self._topics, "earliest", "latest", self._group, self._isolation, self._positions
+        )
         spans = list({each.name: each for each in reversed(parts)}.values())[::-1]
         if self._ends is None:
             return spans
@@ -206,6 +233,8 @@ def stream(
     max_seconds: float = 1.0,
     until: Literal["end"] | None = None,
     log: Log | None = None,
+    record_columns: Sequence[str] | None = None,
+    key_schema: KeySchema | None = None,
     **options: Any,
 ) -> DatasetStream:
     """See :func:`raftlog.stream`."""
@@ -225,5 +254,5 @@ def stream(
         (max_rows, max_bytes, max_seconds),
         until,
         options,
-        None if schema is None else Typing(schema, names, wanted, on_error),
+        typing_of(schema, names, columns, on_error, record_columns, key_schema, is_stream=True),
     )

@@ -48,6 +48,7 @@ from raftlog.net.rpc import (
     OFFSET_LATEST,
     DeleteGroupRequest,
     DescribeGroupsRequest,
+    GroupOffset,
     GroupRow,
     OffsetCommitRequest,
     OffsetFetchRequest,
@@ -384,6 +385,13 @@ class GroupAdmin(GroupMethods, OfCluster):
             UnstableOffsets: the transaction takes longer.
             UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
         """
+        rows = await self.committed_rows(group, places, timeout, patience)
+        return {place: row.offset for place, row in rows.items()}
+
+    async def committed_rows(
+        self, group: str, places: Sequence[PartitionName], timeout: float, patience: float = inf
+    ) -> dict[PartitionName, GroupOffset]:
+        """As :meth:`committed`, with the metadata of the offsets."""
         views = [await self._partition(place) for place in places]
         by_key = {(view.topic_id, view.index): place for view, place in zip(views, places, strict=True)}
         loop = asyncio.get_running_loop()
@@ -402,7 +410,7 @@ class GroupAdmin(GroupMethods, OfCluster):
             timeout=timeout,
             retriable=worth_it,
         )
-        return {by_key[each.topic_id, each.partition]: each.offset for each in answer.offsets}
+        return {by_key[each.topic_id, each.partition]: each for each in answer.offsets}
 
     async def targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
         """Return the offsets to which :meth:`reset_offsets` would set a group, and change nothing."""

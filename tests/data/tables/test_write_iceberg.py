@@ -39,7 +39,7 @@ def test_a_stream_ends_in_a_table(log: raftlog.Log, catalog: HookedCatalog, tmp_
     for batch in raftlog.stream("lake", group="lake", max_rows=200, until="end", log=log):
         write(batch.map_batches(dies_once(marker, b"77"), batch_format="pyarrow"), catalog, "lake", log)
         places = raftlog.offsets_of(batch)
-        assert positions(log, "lake", list(places)) == places
+    assert positions(log, "lake", list(places)) == places
     assert marker.exists()
     assert numbers(catalog) == [*range(500)]
     fill(log, "lake", range(500, 600))

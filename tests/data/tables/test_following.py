@@ -1,0 +1,159 @@
+"""Each record is once in each table: several of one stream, tables that go back, retention."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pyarrow.parquet
+import pytest
+
+import raftlog
+from raftlog.data import streaming
+from raftlog.errors import OffsetOutOfRange, StaleOffsets
+from tests.data.data_kit import fill, positions
+
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ray_data")]
+
+
+class Died(Exception):
+    """The program has."""
+
+
+class Pipeline:
+    """From a topic into folders. Topic and group have the name of the test's folder."""
+
+    def __init__(self, log: raftlog.Log, folder: Path) -> None:
+        self.log, self.folder, self.name = log, folder, folder.name
+
+    def stream(self, **options: Any) -> Any:
+        options = {"until": "end"} | options
+        return raftlog.stream(self.name, group=self.name, columns=["value"], log=self.log, **options)
+
+    def run(self, *tables: str | None, materialize: bool = False, **options: Any) -> None:
+        """It dies at a table that is None."""
+        with contextlib.suppress(Died):
+            for batch in self.stream(**options):
+                commit = (self.name, raftlog.offsets_of(batch))
+                rows = batch.materialize() if materialize else batch
+                for table in tables:
+                    if table is None:
+                        raise Died
+                    raftlog.write_parquet(rows, str(self.folder / table), commit=commit, log=self.log)
+
+    def fill(self, values: range, partitions: int = 2) -> None:
+        fill(self.log, self.name, values, partitions)
+
+    def numbers(self, table: str) -> list[int]:
+        files = raftlog.parquet_files(str(self.folder / table))
+        return sorted(
+            int(value) for each in files for value in pyarrow.parquet.read_table(each)["value"].to_pylist()
+        )
+
+    def roll_back(self, table: str) -> None:
+        """By one batch."""
+        max((self.folder / table).glob("_raftlog/*/*.json")).unlink()
+
+
+@pytest.fixture
+def pipeline(log: raftlog.Log, tmp_path: Path) -> Pipeline:
+    return Pipeline(log, tmp_path)
+
+
+@pytest.mark.parametrize("materialize", [False, True])
+def test_a_program_dies_between_two_tables(pipeline: Pipeline, materialize: bool) -> None:
+    for start in (0, 20):  # in the first batch of all, and in a later one
+        pipeline.fill(range(start, start + 10))
+        pipeline.run("a", None, materialize=materialize)
+        pipeline.fill(range(start + 10, start + 20))
+        pipeline.run("a", None, materialize=materialize)
+        pipeline.run("a", "b", materialize=materialize)
+        assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(start + 20)]
+
+
+def test_one_of_two_tables_goes_back(pipeline: Pipeline) -> None:
+    pipeline.fill(range(20))
+    pipeline.run("a", "b", max_rows=12)
+    pipeline.roll_back("b")
+    pipeline.run("a", "b")
+    assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(20)], "without a new record"
+    shutil.rmtree(pipeline.folder / "a")
+    pipeline.fill(range(20, 30))
+    with pytest.raises(StaleOffsets):
+        pipeline.run("b", "a", materialize=True)
+    pipeline.run("b", "a", materialize=True)
+    assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(30)], "made anew"
+
+
+def test_a_table_made_anew_begins_where_it_did(pipeline: Pipeline, caplog: pytest.LogCaptureFixture) -> None:
+    pipeline.fill(range(10), partitions=1)
+    pipeline.run("a", start=4)
+    shutil.rmtree(pipeline.folder / "a")
+    pipeline.run("a")
+    assert pipeline.numbers("a") == [*range(4, 10)]
+    pipeline.fill(range(10, 15), partitions=1)
+    pipeline.run("tomorrow")
+    assert pipeline.numbers("tomorrow") == [*range(10, 15)], "another name begins where the group is"
+    assert "without the records that have gone to other tables" in caplog.text
+
+
+def test_an_idle_stream_finds_a_rollback(pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(streaming, "ASK_TABLES_S", 0.0)
+    pipeline.fill(range(10))
+    stream, folder = pipeline.stream(until=None, max_seconds=0.01), str(pipeline.folder / "a")
+    for turn, batch in zip(range(3), stream, strict=False):
+        if turn == 1:
+            pipeline.roll_back("a")
+        raftlog.write_parquet(
+            batch, folder, commit=(pipeline.name, raftlog.offsets_of(batch)), log=pipeline.log
+        )
+    assert pipeline.numbers("a") == [*range(10)]
+
+
+def test_a_single_table_is_followed_at_once(pipeline: Pipeline) -> None:
+    pipeline.fill(range(5), partitions=1)
+    pipeline.run("a")
+    pipeline.fill(range(5, 10), partitions=1)
+    pipeline.run("a", None)
+    assert positions(pipeline.log, pipeline.name, [(pipeline.name, 0)]) == {(pipeline.name, 0): 10}
+
+
+def send(pipeline: Pipeline, partition: int, values: range) -> None:
+    pipeline.log.create_topic(pipeline.name, partitions=2, exist_ok=True)
+    with pipeline.log.producer() as producer:
+        for value in values:
+            producer.send(pipeline.name, b"%d" % value, partition=partition)
+
+
+def test_retention_overtakes_the_group(pipeline: Pipeline) -> None:
+    send(pipeline, 0, range(10))
+    send(pipeline, 1, range(100, 110))
+    pipeline.run("a", "b")
+    send(pipeline, 0, range(10, 20))
+    pipeline.log.delete_records(pipeline.name, {(pipeline.name, 0): 15})
+    with pytest.raises(OffsetOutOfRange, match="has not processed") as raised:
+        pipeline.run("a", "b")
+    eval(str(raised.value.hint).partition("after ")[2], {"log": pipeline.log})
+    pipeline.run("a", "b")
+    assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(10), *range(15, 20), *range(100, 110)]
+
+
+def test_retention_overtakes_a_table(pipeline: Pipeline) -> None:
+    send(pipeline, 0, range(10))
+    send(pipeline, 1, range(100, 110))
+    pipeline.run("a")
+    send(pipeline, 0, range(10, 20))
+    pipeline.run("a")
+    pipeline.roll_back("a")
+    pipeline.log.delete_records(pipeline.name, {(pipeline.name, 0): 20})
+    send(pipeline, 0, range(20, 25))
+    with pytest.raises(OffsetOutOfRange, match="lacks records 10 to 19") as raised:
+        pipeline.run("a")
+    *command, group, topic, _, to = shlex.split(str(raised.value.hint).split("`")[1])
+    assert command == ["raftlog", "groups", "reset"]
+    pipeline.log.reset_offsets(group, topic, to)  # type: ignore[arg-type]
+    pipeline.run("a", max_rows=8)
+    assert pipeline.numbers("a") == [*range(10), *range(20, 25), *range(100, 110)]
