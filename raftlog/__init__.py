@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from raftlog.former_paths import find_moved_modules
 
 if TYPE_CHECKING:
+    import pyarrow as pa
     from ray.data import Dataset
 
     from raftlog import aio, config, errors, serde, serve, testing
@@ -553,6 +554,12 @@ def write_iceberg(
     table: str,
     *,
     catalog: AnyCatalog = None,
+    branch: str = "main",
+    create: bool | pa.Schema = False,
+    partition_by: str | Sequence[str] = (),
+    key: str | Sequence[str] | None = None,
+    delete: str | None = "_tombstone",
+    changes: Literal["rows", "debezium"] = "rows",
     commit: Commit | None = None,
     log: Log | None = None,
     **options: Any,
@@ -574,9 +581,16 @@ def write_iceberg(
     Args:
         ds: the Dataset. If it was read from the group's offsets on, and the table is elsewhere, it begins
             where the table is.
-        table: its name with its namespace, such as "shop.orders". It has to exist.
+        table: its name with its namespace, such as "shop.orders".
         catalog: the pyiceberg catalog that has it, or the properties of one, or its name in pyiceberg's
             configuration. None: the default one there.
+        branch: to which to commit. One that does not exist begins at the main branch.
+        create: make the table if it does not exist: with the columns of a schema, or of the first rows.
+        partition_by: for a table that is made so: columns, or "year(at)", "month(at)", "day(at)", "hour(at)",
+            "bucket(16, id)", "truncate(4, name)".
+        key: columns. The last row of each key takes the place of those that the table has.
+        delete: with ``key``, the boolean column that says which rows delete their key. None: none do.
+        changes: with ``key``, "debezium" if the rows are its events, with ``op``, ``before`` and ``after``.
         commit: (group, offsets): the pipeline, and up to where it has read. None: rows of no pipeline, which
             each call appends.
         log: the cluster. None: the one that :func:`connect` finds.
@@ -585,6 +599,7 @@ def write_iceberg(
     Raises:
         StaleOffsets: the table is not where the Dataset begins: another program writes for the same group.
             Nothing was written.
+        OffsetOutOfRange: the topic no longer has the table's next records. The hint says how to go on.
         TransactionAborted: the table was created or partitioned anew meanwhile. Nothing was written.
         CommitInDoubt: the catalog has not answered for minutes. The next run finds out.
         InvalidRecord: a value does not fit its column. Nothing was written.
@@ -592,8 +607,11 @@ def write_iceberg(
         ConfigError, ConnectionLost, NotRunning, RequestTimeout.
     """
     from raftlog.data.tables import iceberg_files
+    from raftlog.data.tables.changes import keyed_by
+    from raftlog.data.tables.creation import creation_of
 
-    iceberg_files.write_iceberg(ds, table, catalog=catalog, commit=commit, log=log, **options)
+    creation, keyed = creation_of(create, partition_by), keyed_by(key, delete, changes)
+    iceberg_files.write_iceberg(ds, table, catalog, branch, creation, keyed, commit, log, options)
 
 
 def write_delta(
@@ -601,6 +619,11 @@ def write_delta(
     table: str,
     *,
     storage_options: Mapping[str, str] | None = None,
+    create: bool | pa.Schema = False,
+    partition_by: str | Sequence[str] = (),
+    key: str | Sequence[str] | None = None,
+    delete: str | None = "_tombstone",
+    changes: Literal["rows", "debezium"] = "rows",
     commit: Commit | None = None,
     log: Log | None = None,
     **options: Any,
@@ -611,16 +634,20 @@ def write_delta(
 
     Args:
         ds: the Dataset.
-        table: its folder, or its URL such as ``s3://bucket/orders``. It has to exist.
+        table: its folder, or its URL such as ``s3://bucket/orders``.
         storage_options: of deltalake: credentials, for instance.
-        commit, log, options: as in :func:`write_iceberg`.
+        partition_by: columns, for a table that ``create`` makes.
+        create, key, delete, changes, commit, log, options: as in :func:`write_iceberg`.
 
     Raises:
         As :func:`write_iceberg`.
     """
     from raftlog.data.tables import delta_files
+    from raftlog.data.tables.changes import keyed_by
+    from raftlog.data.tables.creation import creation_of
 
-    delta_files.write_delta(ds, table, storage_options=storage_options, commit=commit, log=log, **options)
+    creation, keyed = creation_of(create, partition_by), keyed_by(key, delete, changes)
+    delta_files.write_delta(ds, table, storage_options, creation, keyed, commit, log, options)
 
 
 def write_parquet(

@@ -10,19 +10,20 @@ by which an attempt is found whose answer was lost.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 from uuid import uuid4
 
 import pyarrow as pa
 
 from raftlog.data.tables.attempts import ATTEMPTS, COMMIT_TIMEOUT_S, LOAD_TIMEOUT_S, Attempts, GaveUp
-from raftlog.data.tables.fitting import additional_fields
+from raftlog.data.tables.creation import Creation, check_partitioning
+from raftlog.data.tables.fitting import additional_fields, with_columns
 from raftlog.data.tables.positions import Place, Positions, Step
-from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, TransactionAborted
+from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, RaftlogError, TransactionAborted
 from raftlog.telemetry.visible import has_password, shown_address, shown_error
 
 try:
@@ -45,6 +46,10 @@ if tuple(map(int, version("deltalake").split(".")[:2])) < (1, 6):
 if TYPE_CHECKING:
     from deltalake.transaction import AddAction
 
+    from raftlog.data.tables.changes import Changes
+
+T = TypeVar("T")
+
 MARK: Final = "raftlog.write"
 """In the information of a commit, what tells it from all others."""
 
@@ -58,6 +63,7 @@ _REFUSALS: Final = (
     ValueError,
 )
 """Errors that the same call would raise again."""
+_DELETED: Final = "raftlog_deletes_this_key"
 _RULES: Final = {"delta.generationExpression", "delta.identity.start", "delta.invariants"}
 """What fields may have, and whoever writes has to see to."""
 
@@ -69,6 +75,8 @@ class Written:
     files: Sequence[AddAction]
     table_id: str
     """Of the table for which they were written."""
+    changes: Changes | None = None
+    """Instead of files, rows by key."""
 
 
 class DeltaLog:
@@ -78,10 +86,15 @@ class DeltaLog:
         uri: a folder, or a URL such as ``s3://bucket/orders``.
         storage_options: of deltalake.
         attempts: how long to wait for the store.
+        creation: how to make it if it does not exist.
     """
 
     def __init__(
-        self, uri: str, storage_options: Mapping[str, str] | None = None, attempts: Attempts = ATTEMPTS
+        self,
+        uri: str,
+        storage_options: Mapping[str, str] | None = None,
+        attempts: Attempts = ATTEMPTS,
+        creation: Creation | None = None,
     ) -> None:
         if has_password(uri):
             raise ConfigError(
@@ -90,6 +103,7 @@ class DeltaLog:
         self.uri = uri if "://" in uri else str(Path(uri).absolute())
         self.storage_options = dict(storage_options or {})
         self._attempts = attempts
+        self._creation = creation
 
     def __str__(self) -> str:
         return f"table {shown_address(self.uri)}"
@@ -101,17 +115,34 @@ class DeltaLog:
             ConfigError: there is no such table, or it has rules that its writers have to apply.
             ConnectionLost: the store does not answer.
         """
+        return self._ask(self._load, f"load {self}", LOAD_TIMEOUT_S)
+
+    def find(self) -> DeltaTable | None:
+        """As :meth:`load`. None: it is yet to be created."""
+        return self._ask(self._find, f"load {self}", LOAD_TIMEOUT_S)
+
+    def _ask(self, attempt: Callable[[], T], what: str, seconds: float) -> T:
         try:
-            return self._attempts.repeat(self._load, f"load {self}", LOAD_TIMEOUT_S, _REFUSALS)
+            return self._attempts.repeat(attempt, what, seconds, _REFUSALS)
         except GaveUp as gave_up:
             raise ConnectionLost(f"the store of {self} does not answer ({gave_up})") from gave_up
 
     def _load(self) -> DeltaTable:
+        if (table := self._find()) is None:
+            raise TransactionAborted(
+                f"{self} was dropped while its rows were written", hint="run the pipeline again"
+            )
+        return table
+
+    def _find(self) -> DeltaTable | None:
         try:
             table = DeltaTable(self.uri, storage_options=self.storage_options)
         except TableNotFoundError as error:
+            if self._creation is not None:
+                return None
             raise ConfigError(
-                f"there is no Delta {self}: deltalake.DeltaTable.create(…, schema=…) creates it"
+                f"there is no Delta {self}: deltalake.DeltaTable.create(…, schema=…) creates it, and so does "
+                "create=True"
             ) from error
         rules = [name for name in table.metadata().configuration if name.startswith("delta.constraints.")]
         rules += [
@@ -125,7 +156,8 @@ class DeltaLog:
 
     def positions(self, step: Step) -> Positions:
         """How far the table is with a pipeline, in the partitions of a step."""
-        return _positions_in(self.load(), step)
+        table = self.find()
+        return Positions() if table is None else _positions_in(table, step)
 
     def append(self, written: Written, step: Step | None) -> None:
         """Add files to the table, in one commit.
@@ -163,13 +195,7 @@ class DeltaLog:
             properties = CommitProperties({MARK: mark}, 0, transactions)
             tried.append(table.version() + 1)
             try:
-                table.create_write_transaction(
-                    list(written.files),
-                    "append",
-                    table.schema(),
-                    table.metadata().partition_columns,
-                    commit_properties=properties,
-                )
+                _commit(table, written, properties)
             except CommitFailedError as error:
                 if self._load().version() < tried[-1]:
                     raise ConfigError(f"{self} takes no such commit: {shown_error(error)}") from error
@@ -189,7 +215,7 @@ class DeltaLog:
             raise Busy(f"{self}: nothing could be committed ({gave_up})") from gave_up
 
     def add_columns(self, schema: pa.Schema) -> None:
-        """Give the table the columns that rows of a schema have in addition.
+        """Give the table the columns that rows of a schema have in addition, or create it with them.
 
         Raises:
             ConfigError: it cannot have such columns.
@@ -197,19 +223,74 @@ class DeltaLog:
         """
 
         def attempt() -> None:
-            table = self._load()
-            if fields := additional_fields(schema, arrow_schema(table)):
-                table.alter.add_columns(Schema.from_arrow(pa.schema(fields)).fields)
+            table = self._find()
+            try:
+                table = table or self._create(schema)
+                if fields := additional_fields(schema, arrow_schema(table)):
+                    table.alter.add_columns(Schema.from_arrow(pa.schema(fields)).fields)
+            except (OSError, CommitFailedError, RaftlogError):
+                raise  # the store, or somebody was first
+            except Exception as error:  # noqa: BLE001 - deltalake has no class for what it refuses
+                raise ConfigError(
+                    f"{self} cannot have the columns of these rows ({_listed(schema)}): {shown_error(error)}",
+                    hint="cast or rename them. Delta's names ignore case, it has no times of day and no "
+                    "durations, and a column keeps its type",
+                ) from None
 
-        try:
-            self._attempts.repeat(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S, ())
-        except GaveUp as gave_up:
-            raise ConfigError(f"{self} cannot have the columns of these rows: {gave_up}") from gave_up
+        self._ask(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S)
+
+    def _create(self, schema: pa.Schema) -> DeltaTable:
+        assert self._creation is not None
+        columns, partition_by = self._creation.columns(schema), list(self._creation.partition_by)
+        check_partitioning(partition_by, columns)
+        return DeltaTable.create(
+            self.uri, columns, "ignore", partition_by, storage_options=self.storage_options
+        )
+
+
+def _listed(schema: pa.Schema) -> str:
+    return ", ".join(f"{each.name}: {each.type}" for each in schema)
 
 
 def arrow_schema(table: DeltaTable) -> pa.Schema:
     """The table's columns."""
     return pa.schema(table.schema().to_arrow())
+
+
+def _commit(table: DeltaTable, written: Written, properties: CommitProperties) -> None:
+    """Make the table's next version."""
+    before = table.version()
+    if written.changes is not None:
+        _merge(table, written.changes, properties)
+    if table.version() == before:  # also a merge that changes nothing has offsets
+        columns = table.metadata().partition_columns
+        table.create_write_transaction(
+            list(written.files), "append", table.schema(), columns, commit_properties=properties
+        )
+
+
+def _merge(table: DeltaTable, changes: Changes, properties: CommitProperties) -> None:
+    columns = pa.schema([each.with_nullable(True) for each in arrow_schema(table)])
+    parts = []
+    for rows, is_deleted in ((changes.rows, False), (changes.deleted, True)):
+        whole = with_columns(rows, columns, columns.names).select(columns.names).cast(columns)
+        parts.append(whole.append_column(_DELETED, pa.repeat(is_deleted, len(rows))))
+    names = [_quoted(name) for name in columns.names]
+    same_key = " AND ".join(f"old.{name} = new.{name}" for name in map(_quoted, changes.deleted.column_names))
+    values = {name: f"new.{name}" for name in names}
+    (
+        table.merge(
+            pa.concat_tables(parts), same_key, "new", "old", streamed_exec=False, commit_properties=properties
+        )
+        .when_matched_delete(f"new.{_DELETED}")
+        .when_matched_update(values)
+        .when_not_matched_insert(values, f"NOT new.{_DELETED}")
+        .execute()
+    )
+
+
+def _quoted(name: str) -> str:
+    return "`" + name.replace("`", "``") + "`"
 
 
 def _positions_in(table: DeltaTable, step: Step) -> Positions:

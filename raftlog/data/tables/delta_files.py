@@ -3,15 +3,14 @@ ours."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 import pyarrow as pa
 
 from raftlog.data.tables.delta import DeltaLog, Written, arrow_schema
-from raftlog.data.tables.fitting import fit
-from raftlog.data.tables.running import TasksTarget, tables_of
+from raftlog.data.tables.running import TasksTarget
 from raftlog.data.tables.writing import write_table
 from raftlog.errors import ConfigError
 
@@ -22,60 +21,62 @@ except ImportError as error:
 
 if TYPE_CHECKING:
     import ray.data
+    from deltalake import DeltaTable
 
     from raftlog.client.log import Log
     from raftlog.data.sink import Commit
+    from raftlog.data.tables.changes import Changes, Keyed
+    from raftlog.data.tables.creation import Creation
 
 
-class FilesOfTasks(DeltaDatasink):
-    """Ray's datasink without its commit.
+class DeltaFiles(DeltaDatasink):
+    """Ray's datasink without its commit. See :class:`~raftlog.data.tables.running.Files`.
 
     Args:
         table: for which the files are.
+        loaded: that table as it is now.
     """
 
-    def __init__(self, table: DeltaLog) -> None:
+    widens = False
+
+    def __init__(self, table: DeltaLog, loaded: DeltaTable) -> None:
         super().__init__(table.uri, storage_options=table.storage_options or None)
-        loaded = table.load()
-        self._columns = arrow_schema(loaded)
+        self.columns = arrow_schema(loaded)
+        self.partition_columns = list(loaded.metadata().partition_columns)
         self._table_id = str(loaded.metadata().id)
-        self._files: list[Any] = []
         try:
-            super().on_write_start()
+            self.on_write_start()
         except RuntimeError as error:
             raise ConfigError(f"Ray cannot write to {table}: {error}") from error
 
-    def on_write_start(self, schema: pa.Schema | None = None) -> None:
-        """Nothing is left to do: how the table is partitioned is known."""
-
-    def write(self, blocks: Iterable[Any], ctx: Any) -> Any:
-        """What a task does: write its rows. Returns their files.
-
-        Raises:
-            ColumnsMissing, InvalidRecord: see :func:`fit`.
-        """
+    def write_rows(self, rows: pa.Table, ctx: Any) -> list[Any]:
         # Ray would give the files of each attempt the same names, so one that was thought dead could write to
         # a file that is in the table.
         ctx.kwargs["write_uuid"] = uuid4().hex
-        return super().write((fit(rows, self._columns) for rows in tables_of(blocks)), ctx)
+        return list(self.write([rows], ctx).add_actions)
 
-    def on_write_complete(self, write_result: Any) -> None:
-        """Keep the files of all tasks. Ray passes one result of each, however often it has run."""
-        self._files = [each for task in write_result.write_returns if task for each in task.add_actions]
+    def written(self, files: list[Any]) -> Written:
+        return Written(files, self._table_id)
 
-    def written(self) -> Written:
-        """What there is to commit when the Dataset has run."""
-        return Written(self._files, self._table_id)
+    def changed(self, changes: Changes) -> Written:
+        return Written([], self._table_id, changes)
+
+
+def _files_of(table: DeltaLog) -> DeltaFiles | None:
+    loaded = table.find()
+    return None if loaded is None else DeltaFiles(table, loaded)
 
 
 def write_delta(
     ds: ray.data.Dataset,
-    table: str,
-    *,
-    storage_options: Mapping[str, str] | None = None,
-    commit: Commit | None = None,
-    log: Log | None = None,
-    **options: Any,
+    uri: str,
+    storage_options: Mapping[str, str] | None,
+    creation: Creation | None,
+    keyed: Keyed | None,
+    commit: Commit | None,
+    log: Log | None,
+    options: dict[str, Any],
 ) -> None:
     """See :func:`raftlog.write_delta`."""
-    write_table(ds, TasksTarget(DeltaLog(table, storage_options), FilesOfTasks, options), commit, log)
+    table = DeltaLog(uri, storage_options, creation=creation)
+    write_table(ds, TasksTarget(table, _files_of, keyed, options), commit, log)

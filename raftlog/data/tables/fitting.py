@@ -6,30 +6,26 @@ What can be cast without loss is cast, and columns that the table does not have 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TypeAlias
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.types as kinds
 
 from raftlog.data.typed import integers_again
-from raftlog.errors import InvalidRecord, RaftlogError
+from raftlog.errors import InvalidRecord
 
 Kind: TypeAlias = pa.DataType
 
 
-class ColumnsMissing(RaftlogError):
-    """The table lacks columns of these rows. Details: schema, serialized, of the rows."""
-
-
 def fit(rows: pa.Table, target: pa.Schema) -> pa.Table:
-    """The same rows with the types of a table. Columns that are all null may be left out.
+    """The same rows with the types of a table that lacks none of their columns (:func:`lacking`). Those that
+    are all null may be left out.
 
     Raises:
-        ColumnsMissing: the table does not have a column, or a part of one.
         InvalidRecord: a value does not fit its column, or a required column has none.
     """
-    if additional_fields(rows.schema, target):
-        raise ColumnsMissing("the table lacks columns", schema=rows.schema.serialize().to_pybytes())
     for number, field in reversed(list(enumerate(rows.schema))):
         if _known(field.type) is None and field.name not in target.names:
             rows = rows.remove_column(number)
@@ -40,14 +36,7 @@ def fit(rows: pa.Table, target: pa.Schema) -> pa.Table:
         try:
             if _changes(field.type, wanted):
                 raise pa.ArrowTypeError("that would change what the values mean; cast the column yourself")
-            given = rows.column(number)
-            column = integers_again(given, wanted).cast(wanted)
-            if (
-                kinds.is_date(wanted)
-                and kinds.is_timestamp(field.type)
-                and not column.cast(field.type).equals(given)
-            ):
-                raise pa.ArrowInvalid("a time is no day")
+            column = _cast(integers_again(rows.column(number), wanted), wanted)
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError) as error:
             raise InvalidRecord(
                 f"column {field.name!r} holds {field.type}, and the table has {wanted} there: {error}"
@@ -59,9 +48,64 @@ def fit(rows: pa.Table, target: pa.Schema) -> pa.Table:
     return rows
 
 
-def additional_fields(schema: pa.Schema, target: pa.Schema) -> list[pa.Field]:
+def _cast(given: pa.ChunkedArray, wanted: Kind) -> pa.ChunkedArray:
+    """Cast, and raise ArrowInvalid also where pyarrow rounds."""
+    if kinds.is_integer(given.type) and kinds.is_decimal(wanted):  # it would demand room for any integer
+        given = given.cast(pa.decimal256(20 + wanted.scale, wanted.scale))
+    column = given.cast(wanted)
+    _check_rounding(given, column)
+    return column
+
+
+def _check_rounding(given: pa.ChunkedArray, cast: pa.ChunkedArray) -> None:
+    if given.type == cast.type:
+        return
+    if kinds.is_struct(given.type) and kinds.is_struct(cast.type):
+        parts = dict(zip((part.name for part in cast.type), cast.flatten(), strict=True))
+        for part, values in zip(given.type, given.flatten(), strict=True):
+            if part.name in parts:
+                _check_rounding(values, parts[part.name])
+    elif _is_list(given.type) and _is_list(cast.type):
+        _check_rounding(pc.list_flatten(given), pc.list_flatten(cast))
+    elif kinds.is_timestamp(given.type) and kinds.is_date(cast.type):
+        if not cast.cast(given.type).equals(given):
+            raise pa.ArrowInvalid("a time is no day")
+    elif kinds.is_floating(given.type) and (kinds.is_decimal(cast.type) or kinds.is_floating(cast.type)):
+        back = (cast.cast(pa.string()) if kinds.is_decimal(cast.type) else cast).cast(given.type)
+        rounded = given.filter(pc.and_not(pc.not_equal(back, given), pc.is_nan(given)))
+        if len(rounded):
+            raise pa.ArrowInvalid(f"{rounded[0]} has more digits; round the column yourself")
+
+
+def with_columns(rows: pa.Table, target: pa.Schema, names: Iterable[str]) -> pa.Table:
+    """The rows with nulls in those of these columns of a table that they do not have."""
+    for name in names:
+        if name not in rows.column_names:
+            rows = rows.append_column(name, pa.nulls(len(rows), target.field(name).type))
+    return rows
+
+
+def lacking(rows: pa.Table, target: pa.Schema, widens: bool = False) -> list[pa.Field]:
+    """The columns that a table has to get or to change for these rows.
+
+    Args:
+        rows: to write.
+        target: the table's columns.
+        widens: it can make integers longer, if values need that.
+    """
+    fields = additional_fields(rows.schema, target)
+    for field in additional_fields(rows.schema, target, integers=True) if widens else ():
+        try:
+            if field not in fields:
+                rows.column(field.name).cast(target.field(field.name).type)
+        except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError):
+            fields.append(field)
+    return fields
+
+
+def additional_fields(schema: pa.Schema, target: pa.Schema, integers: bool = False) -> list[pa.Field]:
     """The columns that rows of this schema have and the table has not, not entirely, or only with less
-    precision."""
+    precision; with ``integers``, also those with shorter integers."""
     fields = []
     for field in schema:
         kind = _known(field.type)
@@ -71,9 +115,29 @@ def additional_fields(schema: pa.Schema, target: pa.Schema) -> list[pa.Field]:
             fields.append(pa.field(field.name, kind))
             continue
         present = target.field(field.name)
-        if not _covers(present.type, kind):
+        if not _covers(present.type, kind, integers):
             fields.append(pa.field(field.name, kind, nullable=present.nullable))
     return fields
+
+
+def extended(target: pa.Schema, schema: pa.Schema) -> pa.Schema:
+    """Columns that keep their types, with the columns and parts of columns that others have in addition."""
+    new = [each for each in schema if each.name in target.names or _known(each.type) is not None]
+    return pa.schema(list(_extended(pa.struct(list(target)), pa.struct(new))))
+
+
+def _extended(present: Kind, kind: Kind) -> Kind:
+    if kinds.is_null(present):
+        return kind
+    if kinds.is_struct(present) and kinds.is_struct(kind):
+        parts = {part.name: part.type for part in present}
+        return pa.struct(
+            parts | {part.name: _extended(parts.get(part.name, pa.null()), part.type) for part in kind}
+        )
+    if _is_list(present) and _is_list(kind):
+        element = _extended(present.value_type, kind.value_type)
+        return present if element == present.value_type else pa.list_(element)
+    return present
 
 
 def _known(kind: Kind) -> Kind | None:
@@ -82,8 +146,17 @@ def _known(kind: Kind) -> Kind | None:
         return None
     if kinds.is_dictionary(kind):
         return _known(kind.value_type)
-    if kinds.is_timestamp(kind) and kind.unit == "ns":
-        return pa.timestamp("us", kind.tz)
+    if kinds.is_timestamp(kind):
+        return pa.timestamp("us", kind.tz and "UTC")
+    if kinds.is_time(kind):
+        return pa.time64("us")
+    if kinds.is_date(kind):
+        return pa.date32()
+    if kinds.is_unsigned_integer(kind):
+        return pa.int32() if kind.bit_width < 32 else pa.int64()
+    if kinds.is_map(kind):
+        key, item = _known(kind.key_type), _known(kind.item_type)
+        return None if item is None else pa.map_(key, item)
     if kinds.is_struct(kind):
         parts = [(part.name, _known(part.type)) for part in kind]
         found = [(name, part) for name, part in parts if part is not None]
@@ -94,17 +167,18 @@ def _known(kind: Kind) -> Kind | None:
     return kind
 
 
-def _covers(present: Kind, kind: Kind) -> bool:
+def _covers(present: Kind, kind: Kind, integers: bool) -> bool:
     """Whether a column of the table has all parts of a type, and does not round its numbers. (Other values
     that a column cannot take raise an error when they are cast.)"""
     if kinds.is_struct(present) and kinds.is_struct(kind):
         parts = {part.name: part.type for part in present}
-        return all(part.name in parts and _covers(parts[part.name], part.type) for part in kind)
+        return all(part.name in parts and _covers(parts[part.name], part.type, integers) for part in kind)
     if _is_list(present) and _is_list(kind):
-        return _covers(present.value_type, kind.value_type)
+        return _covers(present.value_type, kind.value_type, integers)
     if kinds.is_map(present) and kinds.is_map(kind):
-        return _covers(present.item_type, kind.item_type)
-    if kinds.is_floating(present) and kinds.is_floating(kind):
+        return _covers(present.item_type, kind.item_type, integers)
+    checks = (kinds.is_floating, kinds.is_integer) if integers else (kinds.is_floating,)
+    if any(check(present) and check(kind) for check in checks):
         return bool(present.bit_width >= kind.bit_width)
     return True
 

@@ -1,11 +1,6 @@
 """Commits to Iceberg tables: files of rows, together with the offsets up to which they were read.
 
-Where the positions are kept
-    In the properties of the snapshot that adds the rows, as ``raftlog.offsets.<group>``. The newest such
-    snapshot in the history of the table's main branch says how far the table is, so a table that is rolled
-    back to an earlier snapshot is at the offsets of that one. Expired snapshots are gone, with their
-    properties. Therefore the same commit also sets a property of the table. It counts when the history ends,
-    because snapshots have expired, before one of the pipeline is found.
+``iceberg_positions.py`` says where the offsets are kept.
 
 Why each row is there once
     A commit requires that the newest snapshot is still the one whose positions were compared. So of several
@@ -19,14 +14,15 @@ transaction of its own, and what the catalog raises is hidden from pyiceberg.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-import msgspec
 import pyarrow as pa
 
 from raftlog.data.tables.attempts import ATTEMPTS, COMMIT_TIMEOUT_S, LOAD_TIMEOUT_S, Attempts, GaveUp
+from raftlog.data.tables.creation import Creation, check_partitioning
 from raftlog.data.tables.fitting import additional_fields
 from raftlog.data.tables.positions import Positions, Step
 from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, TransactionAborted
@@ -34,6 +30,10 @@ from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, Tra
 try:
     from pyiceberg import exceptions
     from pyiceberg.catalog import Catalog, load_catalog
+    from pyiceberg.expressions import AlwaysTrue
+    from pyiceberg.io.pyarrow import UnsupportedPyArrowTypeException
+
+    from raftlog.data.tables.iceberg_positions import MAIN, Keeper, head_of
 except ImportError as error:
     raise ConfigError(
         f"Iceberg tables need pyiceberg ({error}): pip install 'raftlog[data,tables]'"
@@ -44,11 +44,16 @@ if TYPE_CHECKING:
     from pyiceberg.table import Table
     from pyiceberg.table.metadata import TableMetadata
 
+    from raftlog.data.tables.iceberg_removal import Removal
+
+T = TypeVar("T")
+
 AnyCatalog: TypeAlias = Catalog | Mapping[str, Any] | str | None
 """A catalog, its properties, or its name in pyiceberg's configuration."""
 
-PROPERTY: Final = "raftlog.offsets."
-"""What the names of properties with positions begin with; the name of the group follows."""
+TIDY: Final = {"write.metadata.delete-after-commit.enabled": "true"}
+"""What a table gets unless it says otherwise: each commit leaves a file with all snapshots so far."""
+MERGES: Final = "commit.manifest-merge.enabled"
 _REFUSALS: Final = (
     exceptions.BadRequestError,
     exceptions.ForbiddenError,
@@ -65,13 +70,6 @@ _REFUSALS: Final = (
     ValueError,
 )
 """Errors that the same call would raise again."""
-
-
-class _Kept(msgspec.Struct):
-    """The table's property, which counts when the snapshot has expired."""
-
-    snapshot: int
-    positions: msgspec.Raw
 
 
 class _Unanswered(Exception):
@@ -105,6 +103,8 @@ class Written:
     files: Sequence[DataFile]
     metadata: TableMetadata
     """Of the table for which they were written, as it was then."""
+    removal: Removal | None = None
+    """The rows whose place they take."""
 
 
 class IcebergTable:
@@ -114,39 +114,79 @@ class IcebergTable:
         name: with its namespace, such as "shop.orders".
         catalog: where it is.
         attempts: how long to wait for the catalog.
+        branch: to which to commit.
+        creation: how to make it if it does not exist.
     """
 
-    def __init__(self, name: str, catalog: AnyCatalog = None, attempts: Attempts = ATTEMPTS) -> None:
+    def __init__(
+        self,
+        name: str,
+        catalog: AnyCatalog = None,
+        attempts: Attempts = ATTEMPTS,
+        branch: str = MAIN,
+        creation: Creation | None = None,
+    ) -> None:
+        if not isinstance(branch, str) or not branch:
+            raise ConfigError(f"{branch=} must be the name of a branch")
         self.name = name
+        self.branch = branch
         self._catalog = _catalog_of(catalog)
         self._attempts = attempts
+        self._creation = creation
 
     def __str__(self) -> str:
-        return f"table {self.name}"
+        return f"table {self.name}" if self.branch == MAIN else f"branch {self.branch} of table {self.name}"
 
     def load(self) -> Table:
         """The table as it is now.
 
         Raises:
-            ConfigError: there is no such table.
+            ConfigError: there is no such table, or it cannot be written.
             ConnectionLost: the catalog does not answer.
         """
+        return self._ask(self._load, f"load {self}", LOAD_TIMEOUT_S)
+
+    def find(self) -> Table | None:
+        """As :meth:`load`. None: it is yet to be created."""
+        return self._ask(self._find, f"load {self}", LOAD_TIMEOUT_S)
+
+    def _ask(self, attempt: Callable[[], T], what: str, seconds: float) -> T:
         try:
-            return self._attempts.repeat(self._load, f"load {self}", LOAD_TIMEOUT_S, _REFUSALS)
+            return self._attempts.repeat(attempt, what, seconds, _REFUSALS)
         except GaveUp as gave_up:
             raise ConnectionLost(f"the catalog of {self} does not answer ({gave_up})") from gave_up
 
     def _load(self) -> Table:
+        if (table := self._find()) is None:
+            raise TransactionAborted(
+                f"{self} was dropped while its rows were written", hint="run the pipeline again"
+            )
+        return table
+
+    def _find(self) -> Table | None:
         try:
-            return self._catalog.load_table(self.name)
-        except exceptions.NoSuchTableError as error:
+            table = self._catalog.load_table(self.name)
+        except (exceptions.NoSuchTableError, exceptions.NoSuchNamespaceError) as error:
+            if self._creation is not None:
+                return None
             raise ConfigError(
-                f"there is no {self}: catalog.create_table({self.name!r}, schema=…) creates it"
+                f"there is no {self}: catalog.create_table({self.name!r}, schema=…) creates it, and so does "
+                "create=True"
             ) from error
+        if table.format_version > 2:
+            raise ConfigError(f"{self} has format version {table.format_version}; pyiceberg writes 1 and 2")
+        if (ref := table.metadata.refs.get(self.branch)) is not None and ref.snapshot_ref_type != "branch":
+            raise ConfigError(f"{self.branch!r} is a tag of table {self.name}, and not a branch")
+        return table
 
     def positions(self, step: Step) -> Positions:
-        """How far the table is with a pipeline; see :func:`positions_in`."""
-        return positions_in(self.load().metadata, step.pipeline, str(self))
+        """How far the table is with a pipeline; see :meth:`Keeper.positions`."""
+
+        def attempt() -> Positions:
+            table = self._find()
+            return Positions() if table is None else self._keeper(step).positions(table)
+
+        return self._ask(attempt, f"load {self}", LOAD_TIMEOUT_S)
 
     def append(self, written: Written, step: Step | None) -> None:
         """Add files to the table, in one snapshot.
@@ -169,20 +209,20 @@ class IcebergTable:
         def attempt() -> None:
             nonlocal in_doubt
             table = self._load()
-            if _has_any(table.metadata, tried, step):
+            if self._has_any(table.metadata, tried, step):
                 return None
             self._check_same(table.metadata, written)
             positions = None
             if step is not None:
-                stored = positions_in(table.metadata, step.pipeline, str(self))
+                stored = self._keeper(step).positions(table)
                 step.check(stored, str(self), in_doubt)
-                positions = (PROPERTY + step.pipeline, step.after(stored).encode())
+                positions = (self._keeper(step), step.after(stored))
             try:
-                return _commit(table, written.files, positions, tried)
+                return self._commit(table, written, positions, tried)
             except _Unanswered as unanswered:
                 error = unanswered.error
             refused = isinstance(error, _REFUSALS)
-            if refused and _has_any(self._load().metadata, tried, step):
+            if refused and self._has_any(self._load().metadata, tried, step):
                 return None  # only the answer was wrong
             in_doubt = in_doubt or not (refused or isinstance(error, exceptions.CommitFailedException))
             raise error
@@ -197,6 +237,46 @@ class IcebergTable:
                 ) from gave_up
             raise Busy(f"{self}: nothing could be committed ({gave_up})") from gave_up
 
+    def _keeper(self, step: Step) -> Keeper:
+        return Keeper(step.pipeline, self.branch, str(self))
+
+    def _has_any(self, metadata: TableMetadata, tried: Sequence[int], step: Step | None) -> bool:
+        """Whether one of these snapshots is in the table, or was until it expired."""
+        if any(metadata.snapshot_by_id(each) is not None for each in tried):
+            return True
+        return step is not None and self._keeper(step).newest(metadata) in tried
+
+    def _commit(
+        self, table: Table, written: Written, positions: tuple[Keeper, Positions] | None, tried: list[int]
+    ) -> None:
+        """Commit a snapshot, if there is none since this state of the table. Raises _Unanswered."""
+        if self.branch != MAIN and not table.metadata.snapshots:  # pyiceberg has branches only after that
+            with table.transaction() as first:
+                first.update_snapshot().fast_append().commit()
+        head = head_of(table.metadata, self.branch)
+        if head is not None and self.branch not in table.metadata.refs:  # pyiceberg would begin it empty
+            table.manage_snapshots().create_branch(head.snapshot_id, self.branch).commit()
+        removed, added = ([], []) if written.removal is None else written.removal.files(table, head)
+        table.catalog = _OneAttempt(table.catalog)  # type: ignore[assignment]
+        txn = table.transaction()
+        summary = {} if positions is None else positions[0].summary(positions[1])
+        update = txn.update_snapshot(snapshot_properties=summary, branch=self.branch)
+        merges = table.properties.get(MERGES, "false").lower() == "true"
+        make = update.overwrite if removed else update.merge_append if merges else update.fast_append
+        with make() as snapshot:
+            if removed:
+                snapshot.delete_by_predicate(AlwaysTrue())  # says only in which manifests to look for them
+            for each in removed:
+                snapshot.delete_data_file(each)
+            for each in (*written.files, *added):
+                snapshot.append_data_file(each)
+        tried.append(snapshot.snapshot_id)
+        if positions is not None:
+            positions[0].keep(txn, table.io, snapshot.snapshot_id, positions[1])
+        if unset := {name: value for name, value in TIDY.items() if name not in table.properties}:
+            txn.set_properties(unset)
+        txn.commit_transaction()
+
     def _check_same(self, metadata: TableMetadata, written: Written) -> None:
         """Files name columns and partitions by numbers, which mean something in one table only."""
         then = written.metadata
@@ -208,28 +288,28 @@ class IcebergTable:
                 hint="run the pipeline again",
             )
 
-    def add_columns(self, schema: pa.Schema) -> Table:
-        """Give the table the columns that rows of a schema have in addition. Returns the table.
+    def add_columns(self, schema: pa.Schema) -> None:
+        """Give the table the columns that rows of a schema have in addition, or create it with them.
 
         Raises:
             ConfigError: it cannot have such columns.
             ConnectionLost: the catalog does not answer.
         """
 
-        def attempt() -> Table:
-            table = self._load()
-            if fields := additional_fields(schema, table.schema().as_arrow()):
+        def attempt() -> None:
+            table = self._find()
+            if table is None:
+                assert self._creation is not None
+                _create(self._catalog, self.name, self._creation.columns(schema), self._creation.partition_by)
+                table = self._load()
+            if fields := additional_fields(schema, table.schema().as_arrow(), integers=True):
                 with table.update_schema() as update:
                     try:
                         update.union_by_name(pa.schema(fields), table.format_version)
                     except Exception as error:
                         raise ConfigError(f"{self} cannot have the columns of these rows: {error}") from error
-            return table
 
-        try:
-            return self._attempts.repeat(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S, _REFUSALS)
-        except GaveUp as gave_up:
-            raise ConnectionLost(f"the catalog of {self} does not answer ({gave_up})") from gave_up
+        self._ask(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S)
 
 
 def _catalog_of(given: AnyCatalog) -> Catalog:
@@ -241,59 +321,25 @@ def _catalog_of(given: AnyCatalog) -> Catalog:
     return load_catalog(given)
 
 
-def positions_in(metadata: TableMetadata, pipeline: str, table: str) -> Positions:
-    """How far a table is with a pipeline: what the newest snapshot says that has its rows, in the history of
-    the main branch.
-
-    Args:
-        metadata: of the table.
-        pipeline: the name of its group.
-        table: the table's name, for messages.
-
-    Raises:
-        ConfigError: the table was rolled back to before the pipeline's first rows.
-    """
-    key = PROPERTY + pipeline
-    snapshots = {each.snapshot_id: each for each in metadata.snapshots}
-    current = metadata.current_snapshot_id
-    while current in snapshots:
-        snapshot = snapshots[current]
-        if snapshot.summary is not None and (text := snapshot.summary.get(key)):
-            return Positions.decode(text)
-        current = snapshot.parent_snapshot_id
-    if (text := metadata.properties.get(key)) is None:
-        return Positions()
-    kept = msgspec.json.decode(text, type=_Kept)
-    if kept.snapshot in snapshots:
-        raise ConfigError(
-            f"{table} was rolled back to before the first rows of group {pipeline!r}, and does not say where "
-            "that has to begin: use another group, with the offsets from which on records are missing"
-        )
-    return Positions.decode(bytes(kept.positions))
-
-
-def _has_any(metadata: TableMetadata, tried: Sequence[int], step: Step | None) -> bool:
-    """Whether one of these snapshots is in the table, or was until it expired."""
-    if any(metadata.snapshot_by_id(each) is not None for each in tried):
-        return True
-    text = None if step is None else metadata.properties.get(PROPERTY + step.pipeline)
-    return text is not None and msgspec.json.decode(text, type=_Kept).snapshot in tried
-
-
-def _commit(
-    table: Table, files: Sequence[DataFile], positions: tuple[str, str] | None, tried: list[int]
-) -> None:
-    """Commit a snapshot, if there is none since this state of the table. Raises _Unanswered."""
-    table.catalog = _OneAttempt(table.catalog)  # type: ignore[assignment]
-    txn = table.transaction()
-    update = txn.update_snapshot(snapshot_properties={} if positions is None else dict([positions]))
-    merges = table.properties.get("commit.manifest-merge.enabled", "false").lower() == "true"
-    with update.merge_append() if merges else update.fast_append() as append:
-        for each in files:
-            append.append_data_file(each)
-    tried.append(append.snapshot_id)
-    if positions is not None:
-        key, text = positions
-        kept = _Kept(append.snapshot_id, msgspec.Raw(text.encode()))
-        txn.set_properties({key: msgspec.json.encode(kept).decode()})
+def _create(catalog: Catalog, name: str, schema: pa.Schema, partition_by: Sequence[str]) -> None:
+    """Create a table, and its namespace, in one commit with its partitioning."""
+    fields = [_partition_field(each) for each in partition_by]
+    check_partitioning([column for column, _ in fields], schema)
+    catalog.create_namespace_if_not_exists(Catalog.namespace_from(name))
+    try:
+        txn = catalog.create_table_transaction(name, schema, properties={**TIDY, MERGES: "true"})
+        with txn.update_spec() as spec:
+            for column, transform in fields:
+                spec.add_field(column, transform)
+    except (TypeError, ValueError, UnsupportedPyArrowTypeException) as error:
+        raise ConfigError(f"table {name} cannot be made for these rows: {error}") from error
     txn.commit_transaction()
+
+
+def _partition_field(text: str) -> tuple[str, str]:
+    """The column and the transform of ``region``, ``day(at)`` or ``bucket(16, id)``."""
+    if found := re.fullmatch(r"(year|month|day|hour)\(\s*(.+?)\s*\)", text):
+        return found[2], found[1]
+    if found := re.fullmatch(r"(bucket|truncate)\(\s*([1-9]\d*)\s*,\s*(.+?)\s*\)", text):
+        return found[3], f"{found[1]}[{found[2]}]"
+    return text, "identity"

@@ -3,67 +3,74 @@ ours."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 from ray.data._internal.datasource.iceberg_datasink import IcebergDatasink
 
-from raftlog.data.tables.fitting import fit
+from raftlog.data.tables.fitting import with_columns
 from raftlog.data.tables.iceberg import AnyCatalog, IcebergTable, Written
-from raftlog.data.tables.running import TasksTarget, tables_of
+from raftlog.data.tables.iceberg_removal import Removal, files_with
+from raftlog.data.tables.running import TasksTarget
 from raftlog.data.tables.writing import write_table
 
 if TYPE_CHECKING:
     import ray.data
+    from pyiceberg.table import Table
 
     from raftlog.client.log import Log
     from raftlog.data.sink import Commit
+    from raftlog.data.tables.changes import Changes, Keyed
+    from raftlog.data.tables.creation import Creation
 
 
-class FilesOfTasks(IcebergDatasink):
-    """Ray's datasink without its commit.
+class IcebergFiles(IcebergDatasink):
+    """Ray's datasink without its commit. See :class:`~raftlog.data.tables.running.Files`.
 
     Args:
         table: for which the files are.
     """
 
-    def __init__(self, table: IcebergTable) -> None:
-        super().__init__(table.name)
-        loaded = table.load()
-        self._io, self._table_metadata = loaded.io, loaded.metadata
-        self._files: list[Any] = []
+    widens = True
 
-    def on_write_start(self, schema: pa.Schema | None = None) -> None:
-        """Ray would add columns to the table here, as the first rows have them."""
+    def __init__(self, table: Table) -> None:
+        super().__init__(".".join(table.name()))
+        self._io, self._table_metadata = table.io, table.metadata
+        schema = table.schema()
+        self.columns: pa.Schema = schema.as_arrow()
+        sources = [schema.find_column_name(each.source_id) or "" for each in table.spec().fields]
+        self.partition_columns = [
+            name for name in self.columns.names if any(f"{each}.".startswith(f"{name}.") for each in sources)
+        ]
 
-    def write(self, blocks: Iterable[Any], ctx: Any) -> Any:
-        """What a task does: write its rows. Returns their files.
+    def write_rows(self, rows: pa.Table, ctx: Any) -> list[Any]:
+        return list(self.write([rows], ctx).data_files)
 
-        Raises:
-            ColumnsMissing, InvalidRecord: see :func:`fit`.
-        """
-        target = self._table_metadata.schema().as_arrow()
+    def written(self, files: list[Any]) -> Written:
+        return Written(files, self._table_metadata)
 
-        return super().write((fit(rows, target) for rows in tables_of(blocks)), ctx)
+    def changed(self, changes: Changes) -> Written:
+        rows = with_columns(changes.rows, self.columns, self.partition_columns)
+        files = files_with(rows, self._table_metadata, self._io)
+        return Written(files, self._table_metadata, Removal(changes.keys))
 
-    def on_write_complete(self, write_result: Any) -> None:
-        """Keep the files of all tasks. Ray passes one result of each, however often it has run."""
-        self._files = [each for task in write_result.write_returns if task for each in task.data_files]
 
-    def written(self) -> Written:
-        """What there is to commit when the Dataset has run."""
-        return Written(self._files, self._table_metadata)
+def _files_of(table: IcebergTable) -> IcebergFiles | None:
+    loaded = table.find()
+    return None if loaded is None else IcebergFiles(loaded)
 
 
 def write_iceberg(
     ds: ray.data.Dataset,
-    table: str,
-    *,
-    catalog: AnyCatalog = None,
-    commit: Commit | None = None,
-    log: Log | None = None,
-    **options: Any,
+    name: str,
+    catalog: AnyCatalog,
+    branch: str,
+    creation: Creation | None,
+    keyed: Keyed | None,
+    commit: Commit | None,
+    log: Log | None,
+    options: dict[str, Any],
 ) -> None:
     """See :func:`raftlog.write_iceberg`."""
-    write_table(ds, TasksTarget(IcebergTable(table, catalog), FilesOfTasks, options), commit, log)
+    table = IcebergTable(name, catalog, branch=branch, creation=creation)
+    write_table(ds, TasksTarget(table, _files_of, keyed, options), commit, log)

@@ -23,6 +23,8 @@ from urllib.parse import unquote, urlsplit
 from uuid import uuid4
 
 import msgspec
+import pyarrow as pa
+import pyarrow.parquet
 
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.client.cluster.io_thread import io_thread
@@ -51,6 +53,8 @@ class Manifest(msgspec.Struct, frozen=True):
     """How far the folder is with the pipeline; see :meth:`Positions.encode`."""
     earlier: list[str] | None = None
     """In every :data:`SUMMARY_EVERY`-th manifest, the files of all batches before."""
+    columns: bytes | None = None
+    """Arrow's serialized schema of the columns that the files have so far."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +62,8 @@ class Written:
     """Data files that are in no manifest yet."""
 
     files: Sequence[str]
+    columns: pa.Schema | None = None
+    """Of these files and the earlier ones."""
 
 
 class ParquetFolder:
@@ -83,6 +89,27 @@ class ParquetFolder:
             ConnectionLost: the store does not answer.
         """
         return self._ask(lambda: self._newest(_folder_of(step)))[1]
+
+    def columns(self, pipeline: str | None) -> pa.Schema | None:
+        """The columns of a pipeline's files so far, or of another one's if it has none. None: there are no
+        files.
+
+        Raises:
+            ConnectionLost: the store does not answer.
+        """
+
+        def find() -> pa.Schema | None:
+            names = self._list(f"{MANIFESTS}/{_folder_name(pipeline)}") or self._list(MANIFESTS)
+            if not names:
+                return None
+            folder, number = _split(names[-1])[0], int(Path(names[-1]).stem)
+            if (columns := self._read(folder, number, number)[0].columns) is not None:
+                return pa.ipc.read_schema(pa.py_buffer(columns))
+            for name in self._files_of(folder, number)[-1:]:  # earlier releases did not note them
+                return pyarrow.parquet.read_schema(pa.BufferReader(io_thread().call(self._bucket.read(name))))
+            return None
+
+        return self._ask(find)
 
     def append(self, written: Written, step: Step | None) -> None:
         """Add files to the folder, in one manifest.
@@ -112,7 +139,8 @@ class ParquetFolder:
                 stored = step.after(stored)
             number = newest + 1
             earlier = None if number % SUMMARY_EVERY else self._files_of(folder, newest)
-            manifest = Manifest(mark, list(written.files), stored.encode(), earlier)
+            columns = None if written.columns is None else written.columns.serialize().to_pybytes()
+            manifest = Manifest(mark, list(written.files), stored.encode(), earlier, columns)
             tried.append(number)
             try:
                 io_thread().call(

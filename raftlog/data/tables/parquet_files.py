@@ -9,10 +9,13 @@ import pyarrow as pa
 import pyarrow.parquet
 from ray.data.datasource import Datasink
 
+from raftlog.data.origin import Origin, prepare_for_table
 from raftlog.data.sink import all_or_nothing
+from raftlog.data.tables.fitting import extended, fit, with_columns
 from raftlog.data.tables.parquet import ParquetFolder, Written
-from raftlog.data.tables.running import tables_of
+from raftlog.data.tables.running import schema_for, tables_of
 from raftlog.data.tables.writing import write_table
+from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
     import ray.data
@@ -22,32 +25,47 @@ if TYPE_CHECKING:
     from raftlog.data.tables.positions import Positions, Step
 
 
-class FilesOfTasks(Datasink[list[str]]):
-    """Each block becomes a file.
+class FilesOfTasks(Datasink[dict[str, pa.Schema]]):
+    """Each block becomes a file. Files can be read together only if a column has one type in all of them.
 
     Args:
         url: of the folder.
         pipeline: the name of the group whose rows they are.
+        columns: of the files so far.
+        origin: what the rows were read as.
     """
 
-    def __init__(self, url: str, pipeline: str | None) -> None:
+    def __init__(self, url: str, pipeline: str | None, columns: pa.Schema, origin: Origin) -> None:
+        self._origin = origin
         self._url = url
         self._pipeline = pipeline
-        self.files: list[str] = []
+        self._columns = columns
+        self.files: dict[str, pa.Schema] = {}
 
-    def write(self, blocks: Iterable[Any], ctx: Any) -> list[str]:
-        """What a task does: write its rows. Returns the names of their files."""
+    def write(self, blocks: Iterable[Any], ctx: Any) -> dict[str, pa.Schema]:
+        """What a task does: write its rows. Returns the names of their files, and the columns of each.
+
+        Raises:
+            InvalidRecord: see :func:`fit`.
+        """
         folder = ParquetFolder(self._url)
-        names = []
-        for rows in tables_of(blocks):
+        files = {}
+        for block in tables_of(blocks):
+            rows = self._origin.for_table(block, self._columns.names)
+            if columns := extended(self._columns, rows.schema):
+                rows = with_columns(fit(rows, columns), columns, columns.names).select(columns.names)
+                rows = rows.cast(columns)
             buffer = pa.BufferOutputStream()
             pyarrow.parquet.write_table(rows, buffer)
-            names.append(folder.write(self._pipeline, memoryview(buffer.getvalue())))
-        return names
+            data = memoryview(buffer.getvalue()).cast("B")  # pyarrow's are signed, which obstore refuses
+            files[folder.write(self._pipeline, data)] = columns
+        return files
 
     def on_write_complete(self, write_result: Any) -> None:
         """Keep the files of all tasks. Ray passes one result of each, however often it has run."""
-        self.files = [name for names in write_result.write_returns for name in names or ()]
+        self.files = {
+            name: each for task in write_result.write_returns if task for name, each in task.items()
+        }
 
 
 class ParquetTarget:
@@ -71,10 +89,19 @@ class ParquetTarget:
         return self._folder.positions(step)
 
     def write(self, ds: ray.data.Dataset) -> Written:
-        sink = FilesOfTasks(self._folder.url, self._pipeline)
-        with all_or_nothing(ds.context):
-            ds.write_datasink(sink, **self._options)
-        return Written(sink.files)
+        """Run a Dataset; once more if its blocks have a new column with different types."""
+        columns = extended(pa.schema([]), self._folder.columns(self._pipeline) or pa.schema([]))
+        origin = prepare_for_table(ds, columns or None)
+        while True:
+            sink = FilesOfTasks(self._folder.url, self._pipeline, columns, origin)
+            with all_or_nothing(ds.context):
+                ds.write_datasink(sink, **self._options)
+            schemas = set(sink.files.values())
+            if not schemas:
+                return Written([], columns or None)
+            columns = schema_for([field for each in sink.files.values() for field in each])
+            if all(set(extended(each, columns)) == set(columns) for each in schemas):
+                return Written(list(sink.files), columns)
 
     def append(self, written: Written, step: Step | None) -> None:
         self._folder.append(written, step)
@@ -89,5 +116,7 @@ def write_parquet(
     **options: Any,
 ) -> None:
     """See :func:`raftlog.write_parquet`."""
+    if unknown := options.keys() & {"key", "delete", "changes", "partition_by", "branch", "create"}:
+        raise ConfigError(f"{min(unknown)}= is for tables: write_parquet only adds files to a folder")
     pipeline = None if commit is None else commit[0]
     write_table(ds, ParquetTarget(ParquetFolder(folder), pipeline, options), commit, log)

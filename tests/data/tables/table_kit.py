@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import pyarrow as pa
+
 from raftlog.data.tables.attempts import Attempts
+from raftlog.data.tables.changes import Changes
 from raftlog.data.tables.positions import Place, Step
 
 TOPIC_ID = "0a" * 16
@@ -22,6 +25,11 @@ def patient() -> Attempts:
     """Waits without taking time."""
     clock = Clock()
     return Attempts(lambda: clock.now, clock.wait)
+
+
+def changes(kept: list[int], deleted: list[int]) -> Changes:
+    """Of rows that have only a number, which is their key."""
+    return Changes(*(pa.table({"number": pa.array(each, pa.int64())}) for each in (kept, deleted)))
 
 
 def step(start: int | None, end: int, group: str = "lake", topic_id: str = TOPIC_ID) -> Step:

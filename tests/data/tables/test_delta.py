@@ -13,12 +13,14 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 from deltalake import DeltaTable
+from deltalake.table import TableMerger
 from deltalake.transaction import AddAction
 
+from raftlog.data.tables.attempts import Attempts
 from raftlog.data.tables.delta import DeltaLog, Written
 from raftlog.data.tables.positions import Place
 from raftlog.errors import Busy, CommitInDoubt, ConfigError, StaleOffsets, TransactionAborted
-from tests.data.tables.table_kit import TOPIC_ID, patient, step
+from tests.data.tables.table_kit import TOPIC_ID, Clock, changes, patient, step
 
 Commit = Callable[[], None]
 
@@ -162,6 +164,53 @@ def test_a_table_gains_columns(uri: str) -> None:
         table.add_columns(pa.schema([("number", pa.int64()), ("city", pa.string()), ("nothing", pa.null())]))
     assert pa.schema(DeltaTable(uri).schema().to_arrow()).names == ["number", "city"]
     assert DeltaTable(uri).version() == 1
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        ("NUMBER", pa.int64()),
+        ("rough", pa.float64()),
+        ("opens", pa.time64("us")),
+        ("took", pa.duration("s")),
+        ("huge", pa.decimal256(50, 2)),
+    ],
+)
+def test_a_column_that_it_cannot_have_is_refused_at_once(uri: str, column: Any) -> None:
+    clock = Clock()
+    table = DeltaLog(uri, None, Attempts(lambda: clock.now, clock.wait))
+    table.add_columns(pa.schema([("rough", pa.float32())]))
+    with pytest.raises(ConfigError, match=f"cannot have the columns of these rows .{column[0]}"):
+        table.add_columns(pa.schema([column]))
+    assert clock.now == 0
+
+
+@pytest.mark.parametrize("fault", [lose_answer, lose_request])
+def test_changes_and_offsets_are_one_commit(uri: str, monkeypatch: pytest.MonkeyPatch, fault: Any) -> None:
+    write(uri, 0, 5)
+    table, table_id = DeltaLog(uri, None, patient()), str(DeltaTable(uri).metadata().id)
+    faults, real = [fault], TableMerger.execute
+    monkeypatch.setattr(
+        TableMerger, "execute", lambda it: faults.pop()(lambda: real(it)) if faults else real(it)
+    )
+    table.append(Written([], table_id, changes([4, 7], [1])), step(5, 8))
+    assert (numbers(uri), position(uri), DeltaTable(uri).version()) == ([0, 2, 3, 4, 7], 8, 2)
+    table.append(Written([], table_id, changes([], [99])), step(8, 9))
+    assert (position(uri), DeltaTable(uri).version()) == (9, 3), "also if nothing changes"
+
+
+def test_a_merge_that_is_overtaken_compares_again(uri: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    real = TableMerger.execute
+
+    def overtaken(merger: TableMerger) -> Any:
+        write(uri, 0, 3)
+        return real(merger)
+
+    monkeypatch.setattr(TableMerger, "execute", overtaken)
+    late = Written([], str(DeltaTable(uri).metadata().id), changes([7], []))
+    with pytest.raises(StaleOffsets):
+        DeltaLog(uri, None, patient()).append(late, step(0, 1))
+    assert (numbers(uri), position(uri)) == ([0, 1, 2], 3)
 
 
 def test_there_is_no_table(tmp_path: Path) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
 from typing import Any
 
 import pyarrow as pa
 import pytest
 
-from raftlog.data.tables.fitting import ColumnsMissing, additional_fields, fit
+from raftlog.data.tables.fitting import additional_fields, extended, fit, lacking
 from raftlog.errors import InvalidRecord
 
 TABLE = pa.schema(
@@ -87,6 +88,7 @@ def test_no_value_becomes_another_one(values: pa.Array, kind: Any) -> None:
         ("size", pa.int64(), pa.int64()),
         ("rough", pa.float64(), pa.float64()),
         ("when", pa.timestamp("ns"), pa.timestamp("us")),
+        ("opens", pa.time32("ms"), pa.time64("us")),
         ("word", pa.dictionary(pa.int32(), pa.string()), pa.string()),
         ("home", pa.struct([("street", pa.string())]), pa.struct([("street", pa.string())])),
         (
@@ -99,9 +101,33 @@ def test_no_value_becomes_another_one(values: pa.Array, kind: Any) -> None:
 def test_columns_that_the_table_lacks(column: str, kind: Any, added: Any) -> None:
     schema = pa.schema([("id", pa.int64()), (column, kind)])
     assert additional_fields(schema, TABLE) == [pa.field(column, added)]
-    with pytest.raises(ColumnsMissing) as raised:
-        fit(schema.empty_table(), TABLE)
-    assert pa.ipc.read_schema(pa.py_buffer(raised.value.schema)) == schema
+    assert lacking(schema.empty_table(), TABLE) == [pa.field(column, added)]
+
+
+def test_integers_get_longer_only_if_values_need_it() -> None:
+    assert lacking(pa.table({"id": [1]}), TABLE, widens=True) == []
+    assert lacking(pa.table({"id": [2**40]}), TABLE, widens=True) == [pa.field("id", pa.int64())]
+    assert lacking(pa.table({"id": [2**40]}), TABLE) == []
+
+
+def test_decimals_are_not_rounded() -> None:
+    money = pa.decimal128(10, 2)
+    table = pa.schema({"due": money, "items": pa.list_(pa.struct({"due": money}))})
+    for values in ([1.1, 19.99, None], [10, 7, None]):
+        fitted = fit(pa.table({"due": values}), table)["due"].to_pylist()
+        assert fitted == [each and Decimal(str(each)) for each in values]
+    for rows in ({"due": [1.005]}, {"items": [[{"due": 1.005}]]}):
+        with pytest.raises(InvalidRecord, match=r"1\.005 has more digits"):
+            fit(pa.table(rows), table)
+    with pytest.raises(InvalidRecord):
+        fit(pa.table({"due": [10**9]}), table)
+
+
+def test_columns_of_files_keep_their_types() -> None:
+    files = pa.schema({"n": pa.int64(), "home": pa.struct({"zip": pa.int32()})})
+    rows = pa.schema({"n": pa.float64(), "home": pa.struct({"city": pa.string()}), "void": pa.null()})
+    home = pa.struct({"zip": pa.int32(), "city": pa.string()})
+    assert extended(files, rows) == pa.schema({"n": pa.int64(), "home": home})
 
 
 def test_null_among_integers_that_were_numpys() -> None:

@@ -66,7 +66,7 @@ def test_rows_and_offsets_are_one_snapshot(catalog: HookedCatalog) -> None:
     positions = {"0a" * 16: {"topic": "orders", "offsets": {"0": 30}}}
     assert json.loads(snapshot.summary["raftlog.offsets.lake"]) == positions
     kept = json.loads(table.properties["raftlog.offsets.lake"])
-    assert kept == {"snapshot": snapshot.snapshot_id, "positions": positions}
+    assert kept == {"snapshot": snapshot.snapshot_id, "positions": positions, "rows": 30}
 
 
 @pytest.mark.parametrize("start", [0, 20, 40])

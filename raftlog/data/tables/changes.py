@@ -1,0 +1,257 @@
+"""Rows that replace or delete those of their key. Of each key the last one in the Dataset counts.
+
+Tasks reduce their blocks to that, and the program that commits reduces the blocks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.types as kinds
+
+from raftlog.data.tables.fitting import fit
+from raftlog.errors import ConfigError, InvalidRecord
+from raftlog.record.columns import SCHEMA as RECORD
+
+TOMBSTONE: Final = "_tombstone"
+RECORD_KEY: Final = "_key"
+_ERROR: Final = "_error"
+_ROW: Final = "raftlog.row"
+_UPSERTS: Final = ("c", "r", "u")
+"""Debezium's operations create, read (in a snapshot) and update."""
+
+
+@dataclass(frozen=True, slots=True)
+class Changes:
+    """What becomes of some keys. Each is in one row of these two."""
+
+    rows: pa.Table
+    deleted: pa.Table
+    """Only the columns of the key."""
+
+    @property
+    def keys(self) -> pa.Table:
+        """All of them; first those of the rows."""
+        return pa.concat_tables([self.rows.select(self.deleted.column_names), self.deleted])
+
+
+def combined(parts: Sequence[Changes]) -> Changes:
+    """What is left of changes that follow one another."""
+    keys = pa.concat_tables(each.keys for each in parts)
+    counts = [count for each in parts for count in (len(each.rows), len(each.deleted))]
+    is_row = np.repeat([True, False] * len(parts), counts)
+    is_last = _is_last(keys)
+    rows = pa.concat_tables((each.rows for each in parts), promote_options="permissive")
+    return Changes(rows.filter(is_last[is_row]), keys.filter(is_last & ~is_row))
+
+
+def _is_last(keys: pa.Table) -> np.ndarray:
+    """For each row whether no later one has its key."""
+    numbered = keys.append_column(_ROW, pa.array(np.arange(len(keys))))
+    last = numbered.group_by(keys.column_names).aggregate([(_ROW, "max")])
+    found = np.zeros(len(keys), bool)
+    found[last.column(f"{_ROW}_max").to_numpy()] = True
+    return found
+
+
+def without(rows: pa.Table, keys: pa.Table) -> pa.Array:
+    """The numbers of the rows that have none of these keys, in order."""
+    numbered = (
+        rows.select(keys.column_names).cast(keys.schema).append_column(_ROW, pa.array(np.arange(len(rows))))
+    )
+    return numbered.join(keys, keys.column_names, join_type="left anti").column(_ROW).combine_chunks().sort()
+
+
+@dataclass(frozen=True, slots=True)
+class Keyed:
+    """How to read changes from rows. See :func:`raftlog.write_iceberg`."""
+
+    key: tuple[str, ...]
+    delete: str | None
+    is_debezium: bool
+
+    @property
+    def record_columns(self) -> tuple[str, ...]:
+        """What has to be read of records besides their values."""
+        if self.delete == TOMBSTONE and not self.is_debezium:
+            return ("key", "tombstone")
+        return ("key",) if RECORD_KEY in self.key else ()
+
+    def split(self, rows: pa.Table, added: Sequence[str], target: pa.Schema) -> tuple[pa.Table, np.ndarray]:
+        """The rows as the table is to have them, and for each whether it deletes. Then only its key counts.
+
+        Args:
+            rows: a block.
+            added: columns that were read only for this.
+            target: the columns of the table so far.
+
+        Raises:
+            ConfigError: a column is missing.
+            InvalidRecord: a row has no key, or is no change.
+        """
+        if self.is_debezium:
+            rows, deletes = _of_debezium(rows, self.key)
+        else:
+            deletes = self._deletes(rows)
+            rows = self._with_keys_of_records(rows, deletes, target)
+        for name in self.key if len(rows) else ():
+            if name not in rows.column_names:
+                raise ConfigError(f"key= names {name!r}, and the rows have {', '.join(rows.column_names)}")
+            if kinds.is_nested(rows.column(name).type):
+                raise ConfigError(
+                    f"key= names {name!r}, which holds {rows.column(name).type}: name its fields"
+                )
+            if rows.column(name).null_count:
+                _refuse_unfit(rows.filter(rows.column(name).is_null()))
+                raise InvalidRecord(f"column {name!r} is of the key, and is null in some rows")
+        return self.stored(rows, added), deletes
+
+    def stored(self, rows: pa.Table, added: Sequence[str]) -> pa.Table:
+        """Without the columns that only say what to do."""
+        unwanted = {self.delete, *added} - set(self.key)
+        return rows.select([name for name in rows.column_names if name not in unwanted])
+
+    def as_read(self, target: pa.Schema) -> pa.Schema:
+        """The columns of a table where the values of records have them."""
+        if not self.is_debezium:
+            return target
+        row = pa.struct([each.with_nullable(True) for each in target])
+        event = {"before": row, "after": row}
+        return pa.schema({**event, "payload": pa.struct(event)})
+
+    def changes(self, rows: pa.Table, deletes: np.ndarray, target: pa.Schema) -> Changes:
+        """What :meth:`split` has returned, with the types of a table. Raises as :func:`fit`."""
+        columns = pa.schema([(name, target.field(name).type) for name in self.key])
+        keys = fit(rows.select(self.key), columns).cast(columns)
+        is_last = _is_last(keys)
+        kept = rows.filter(is_last & ~deletes)
+        kept = fit(kept, target) if len(kept) else columns.empty_table()
+        kept = kept.cast(pa.schema([(name, target.field(name).type) for name in kept.column_names]))
+        return Changes(kept, keys.filter(is_last & deletes))
+
+    def _deletes(self, rows: pa.Table) -> np.ndarray:
+        if self.delete is None:
+            return np.zeros(len(rows), bool)
+        if self.delete == TOMBSTONE and TOMBSTONE not in rows.column_names and _are_records(rows):
+            rows = rows.append_column(TOMBSTONE, rows.column("value").is_null())
+        if self.delete not in rows.column_names or not kinds.is_boolean(rows.column(self.delete).type):
+            raise ConfigError(
+                f"the rows have no boolean column {self.delete!r} that says which of them delete their key",
+                hint="let transformations keep it, name another one with delete=, or say delete=None",
+            )
+        found: np.ndarray = rows.column(self.delete).fill_null(False).to_numpy()
+        return found
+
+    def _with_keys_of_records(self, rows: pa.Table, deletes: np.ndarray, target: pa.Schema) -> pa.Table:
+        """A tombstone has no fields, so those of the key come from the key of its record."""
+        if RECORD_KEY not in rows.column_names or RECORD_KEY in self.key:
+            return rows
+        keys = rows.column(RECORD_KEY)
+        if kinds.is_struct(keys.type):
+            parts = dict(zip((each.name for each in keys.type), keys.flatten(), strict=True))
+        else:
+            parts = {self.key[0]: keys} if len(self.key) == 1 and deletes.any() else {}
+        for name in parts.keys() & set(self.key):
+            if name not in rows.column_names:
+                if not kinds.is_struct(keys.type) and not deletes.all():
+                    continue
+                rows = rows.append_column(name, pa.nulls(len(rows)))
+            column = rows.column(name)
+            if kinds.is_null(column.type) and name in target.names:
+                column = column.cast(target.field(name).type)
+            if column.null_count:
+                column = _completed(column, parts[name], name, deletes | kinds.is_struct(keys.type))
+                rows = rows.set_column(rows.column_names.index(name), name, column)
+        return rows
+
+
+def keyed_by(key: str | Sequence[str] | None, delete: str | None, changes: str) -> Keyed | None:
+    """Check the arguments of a write. None: it appends."""
+    if changes not in ("rows", "debezium"):
+        raise ConfigError(f"{changes=} must be 'rows' or 'debezium'")
+    if key is None:
+        if changes != "rows" or delete not in (TOMBSTONE, None):
+            raise ConfigError("changes= and delete= need key=, the columns that tell rows apart")
+        return None
+    names = (key,) if isinstance(key, str) else tuple(dict.fromkeys(key))
+    if not names or not all(isinstance(name, str) for name in names):
+        raise ConfigError(f"{key=} must name at least one column")
+    return Keyed(names, delete, changes == "debezium")
+
+
+def _are_records(rows: pa.Table) -> bool:
+    """Whether they were read without a schema."""
+    columns = set(zip(RECORD.names, RECORD.types, strict=True))
+    return "value" in rows.column_names and all((each.name, each.type) in columns for each in rows.schema)
+
+
+def _as_text(keys: pa.ChunkedArray) -> pa.ChunkedArray:
+    return keys.cast(pa.string()) if kinds.is_binary(keys.type) else keys
+
+
+def _completed(
+    column: pa.ChunkedArray, keys: pa.ChunkedArray, name: str, where: np.ndarray
+) -> pa.ChunkedArray:
+    """A column of the key with the keys of the records where it is null, in some rows."""
+    try:
+        if kinds.is_null(column.type):
+            column = column.cast(_as_text(keys).type)
+        keys = (keys if kinds.is_binary(column.type) else _as_text(keys)).cast(column.type)
+        if pc.any(pc.not_equal(column, keys)).as_py():
+            raise pa.ArrowInvalid("they differ in other records")
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
+        raise InvalidRecord(
+            f"a tombstone has only the key of its record, and that is not column {name!r}: {error}",
+            hint=f"read keys with key_schema=, or write with key={RECORD_KEY!r}",
+        ) from error
+    return pc.if_else(where, pc.coalesce(column, keys), column)
+
+
+def _refuse_unfit(rows: pa.Table) -> None:
+    if _ERROR in rows.column_names and len(reasons := rows.column(_ERROR).drop_null()):
+        raise InvalidRecord(
+            f"a record does not fit its schema, so nobody knows what it changes: {reasons[0]}",
+            hint="on_error='dead-letters' sets such records aside",
+        )
+
+
+def _fields_of(column: pa.ChunkedArray) -> dict[str, pa.ChunkedArray]:
+    if not kinds.is_struct(column.type):  # null in the whole batch
+        return {}
+    return dict(zip((each.name for each in column.type), column.flatten(), strict=True))
+
+
+def _of_debezium(events: pa.Table, key: Sequence[str]) -> tuple[pa.Table, np.ndarray]:
+    """The rows of change events. The tombstone that follows a deletion says nothing new."""
+    _refuse_unfit(events)
+    columns = dict(zip(events.column_names, events.columns, strict=True))
+    if "op" not in columns and "payload" in columns:  # JSON with its schema in each value
+        columns = _fields_of(columns["payload"])
+    if "op" not in columns:
+        if any(not name.startswith("_") and name not in RECORD.names for name in columns):
+            raise ConfigError(f"Debezium's events have a column 'op', and these have {', '.join(columns)}")
+        return pa.table({}), np.zeros(0, bool)
+    operations = columns["op"].cast(pa.string())
+    if unknown := set(operations.unique().to_pylist()) - {*_UPSERTS, "d", "m", None}:
+        raise InvalidRecord(
+            f"Debezium's operation {min(unknown)!r} is not applied to tables",
+            hint="after a truncation ('t'), empty the table and filter these events out",
+        )
+    deletes = pc.equal(operations, "d").fill_null(False)
+    counts = pc.or_(deletes, pc.is_in(operations, pa.array(_UPSERTS)))
+    after, before = (_fields_of(columns.get(name, operations)) for name in ("after", "before"))
+    for name in before.keys() & set(key):
+        both = [pa.schema({name: each[name].type}) for each in (before, after) if name in each]
+        kind = pa.unify_schemas(both, promote_options="permissive").field(name).type
+        new = after[name].cast(kind) if name in after else pa.scalar(None, kind)
+        after[name] = pc.if_else(deletes, before[name].cast(kind), new)
+    if not pc.any(counts).as_py():
+        return pa.table({}), np.zeros(0, bool)
+    if not after:
+        raise InvalidRecord(f"these events have no row with {', '.join(key)} in 'before' or 'after'")
+    return pa.table(after).filter(counts), deletes.filter(counts).to_numpy()

@@ -1,0 +1,244 @@
+"""Where an Iceberg table keeps positions, and how they are found again.
+
+Each commit leaves them twice. The *snapshot* has them, so a table that is rolled back is at the offsets of
+that time. Its summary is copied by every later commit, so long ones are in the header of its manifest list,
+which is written once and goes with the snapshot. And a property of the *table* has those of the newest
+snapshot, which is gone when it expires.
+
+The pipeline's newest snapshot in the history of the branch says how far the table is. Where expiry has cut
+that history, it goes on in the table's earlier metadata files. Only when these are gone as well, nothing
+proves that the property's snapshot was not rolled back.
+"""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from pyiceberg.avro.decoder import StreamingBinaryDecoder
+from pyiceberg.avro.encoder import BinaryEncoder
+from pyiceberg.avro.file import MAGIC, AvroFile
+from pyiceberg.serializers import FromInputFile
+
+from raftlog.data.tables.positions import Positions
+from raftlog.errors import ConfigError
+
+if TYPE_CHECKING:
+    from pyiceberg.io import FileIO
+    from pyiceberg.table import Table, Transaction
+    from pyiceberg.table.metadata import TableMetadata
+    from pyiceberg.table.snapshots import Snapshot
+
+logger = logging.getLogger("raftlog.data")
+
+MAIN: Final = "main"
+PROPERTY: Final = "raftlog.offsets."
+"""What the names of properties with positions begin with; the name of the group follows."""
+VOUCHED: Final = "raftlog.not-rolled-back."
+"""The same for the property by which somebody says that the table has the rows of a snapshot."""
+SUMMARY_CHARACTERS_MAX: Final = 160
+IN_MANIFEST_LIST: Final = "manifest-list"
+"""In a summary, instead of longer positions."""
+_ANOTHER_GROUP: Final = (
+    "go on with another group, and with start={(topic, partition): offset} behind the last records that the "
+    "table has; or with the same group and a table that is made anew"
+)
+
+
+class _Kept(msgspec.Struct):
+    """The table's property."""
+
+    snapshot: int
+    positions: msgspec.Raw
+    rows: int = 0
+    """How many the table had then."""
+
+
+@dataclass(frozen=True, slots=True)
+class Keeper:
+    """Keeps the positions of one pipeline in one branch of a table.
+
+    Args:
+        pipeline: the name of its group.
+        branch: of the table.
+        name: the table's, for messages.
+    """
+
+    pipeline: str
+    branch: str
+    name: str
+
+    @property
+    def _key(self) -> str:
+        return PROPERTY + self.pipeline
+
+    @property
+    def _property(self) -> str:
+        return self._key if self.branch == MAIN else f"raftlog.branch.{self.branch}:{self.pipeline}"
+
+    def summary(self, positions: Positions) -> dict[str, str]:
+        """The properties of a snapshot that is about to be made."""
+        text = positions.encode()
+        return {self._key: text if len(text) <= SUMMARY_CHARACTERS_MAX else IN_MANIFEST_LIST}
+
+    def keep(self, txn: Transaction, io: FileIO, snapshot_id: int, positions: Positions) -> None:
+        """Complete a snapshot that has this :meth:`summary`, before it is committed."""
+        snapshot, text = txn.table_metadata.snapshot_by_id(snapshot_id), positions.encode()
+        assert snapshot is not None
+        if _said(snapshot, self._key) == IN_MANIFEST_LIST:
+            _add_to_header(io, snapshot.manifest_list, self._key, b64encode(zlib.compress(text.encode())))
+        kept = _Kept(snapshot_id, msgspec.Raw(text.encode()), _rows_of(snapshot))
+        txn.set_properties({self._property: msgspec.json.encode(kept).decode()})
+
+    def newest(self, metadata: TableMetadata) -> int | None:
+        """The id of the pipeline's last snapshot, also if it has expired."""
+        kept = self._kept(metadata)
+        return None if kept is None else kept.snapshot
+
+    def positions(self, table: Table) -> Positions:
+        """How far the table is.
+
+        Raises:
+            ConfigError: it was rolled back, or may have been, and does not say to which offsets.
+        """
+        kept, head = self._kept(table.metadata), head_of(table.metadata, self.branch)
+        history = _History(table, looks_back=kept is not None)
+        for snapshot in history.from_on(head):
+            if kept is not None and snapshot.snapshot_id == kept.snapshot:
+                return Positions.decode(bytes(kept.positions))
+            if _said(snapshot, self._key):
+                return self._of_earlier(table, snapshot)
+        if kept is None:
+            return Positions()
+        if history.is_whole or head is None:
+            raise ConfigError(
+                f"{self.name} was rolled back to before the first rows of group {self.pipeline!r}, and does "
+                "not say where that has to begin",
+                hint=_ANOTHER_GROUP,
+            )
+        self._check_unproven(table.metadata, kept, head)
+        return Positions.decode(bytes(kept.positions))
+
+    def _kept(self, metadata: TableMetadata) -> _Kept | None:
+        text = metadata.properties.get(self._property)
+        return None if text is None else msgspec.json.decode(text, type=_Kept)
+
+    def _of_earlier(self, table: Table, snapshot: Snapshot) -> Positions:
+        """The positions of a snapshot to which the table was rolled back."""
+        text = _said(snapshot, self._key)
+        if text != IN_MANIFEST_LIST:
+            return Positions.decode(text)
+        if packed := _from_header(table.io, snapshot.manifest_list, self._key):
+            return Positions.decode(zlib.decompress(b64decode(packed)))
+        for metadata in _metadata_files(table):
+            if (kept := self._kept(metadata)) is not None and kept.snapshot == snapshot.snapshot_id:
+                return Positions.decode(bytes(kept.positions))
+        raise ConfigError(
+            f"{self.name} was rolled back to snapshot {snapshot.snapshot_id}, whose manifest list is gone, "
+            f"and with it the offsets of group {self.pipeline!r}",
+            hint=_ANOTHER_GROUP,
+        )
+
+    def _check_unproven(self, metadata: TableMetadata, kept: _Kept, head: Snapshot) -> None:
+        """The history does not reach back to the property's snapshot. Missing rows tell against that."""
+        vouched = VOUCHED + self.pipeline
+        if metadata.properties.get(vouched) == str(kept.snapshot):
+            return
+        unknown = f"the history of {self.name} no longer reaches back to the last rows of {self.pipeline!r}"
+        then = metadata.snapshot_by_id(kept.snapshot)
+        rows = kept.rows if then is None else _rows_of(then)
+        if _rows_of(head) < rows:
+            raise ConfigError(
+                f"{unknown}, and it has {_rows_of(head)} rows instead of {rows}: perhaps it was rolled back",
+                hint=f"if rows were only deleted, set the table's property {vouched!r} to "
+                f"'{kept.snapshot}'. If it was rolled back, {_ANOTHER_GROUP}",
+            )
+        logger.warning("%s. It goes on behind them, which is right unless they were rolled back", unknown)
+
+
+def head_of(metadata: TableMetadata, branch: str) -> Snapshot | None:
+    """The newest snapshot of a branch. One that does not exist yet begins at the main branch."""
+    return metadata.snapshot_by_name(branch) or metadata.current_snapshot()
+
+
+class _History:
+    """The ancestors of a snapshot.
+
+    Args:
+        table: that has it.
+        looks_back: also those that only its metadata files know.
+    """
+
+    def __init__(self, table: Table, looks_back: bool) -> None:
+        self._known = {each.snapshot_id: each for each in table.metadata.snapshots}
+        self._earlier = _metadata_files(table) if looks_back else iter(())
+        self.is_whole = False
+        """The last one that was returned never had a parent."""
+
+    def from_on(self, snapshot: Snapshot | None) -> Iterator[Snapshot]:
+        """The snapshot, its parent, and so on."""
+        while snapshot is not None:
+            yield snapshot
+            snapshot = self._parent_of(snapshot.snapshot_id)
+
+    def _parent_of(self, child: int) -> Snapshot | None:
+        # pyiceberg takes a parent's id away when it expires, so a snapshot without one may have had one
+        while (parent := self._known[child].parent_snapshot_id) not in self._known:
+            metadata = next(self._earlier, None)
+            if metadata is None:
+                return None
+            if metadata.snapshot_by_id(child) is None and parent is None:
+                self.is_whole = True
+                return None
+            self._known |= {each.snapshot_id: each for each in metadata.snapshots}
+        assert parent is not None
+        return self._known[parent]
+
+
+def _metadata_files(table: Table) -> Iterator[TableMetadata]:
+    """The table's metadata, back in time until a file is gone. A catalog may have sent only a part of the
+    first."""
+    earlier = [each.metadata_file for each in reversed(table.metadata.metadata_log)]
+    for location in filter(None, [table.metadata_location, *earlier]):
+        try:
+            yield FromInputFile.table_metadata(table.io.new_input(location))
+        except (FileNotFoundError, PermissionError):
+            return
+
+
+def _said(snapshot: Snapshot, key: str) -> str:
+    return "" if snapshot.summary is None else snapshot.summary.get(key) or ""
+
+
+def _rows_of(snapshot: Snapshot) -> int:
+    deleted = sum(int(_said(snapshot, f"total-{kind}-deletes") or 0) for kind in ("position", "equality"))
+    return max(int(_said(snapshot, "total-records") or 0) - deleted, 0)
+
+
+def _add_to_header(io: FileIO, location: str, key: str, value: bytes) -> None:
+    """Add to the metadata of an Avro file: a map after its first four bytes, which begins with a count."""
+    with io.new_input(location).open() as file:
+        decoder = StreamingBinaryDecoder(file)
+        magic, count = decoder.read(len(MAGIC)), decoder.read_int()
+        rest = file.read(len(io.new_input(location)))
+    assert (magic, count > 0) == (MAGIC, True), "pyiceberg writes the map as one block, without its size"
+    with io.new_output(location).create(overwrite=True) as output:
+        encoder = BinaryEncoder(output)
+        encoder.write(magic)
+        encoder.write_int(count + 1)
+        encoder.write_utf8(key)
+        encoder.write_bytes(value)
+        encoder.write(rest)
+
+
+def _from_header(io: FileIO, location: str, key: str) -> str | None:
+    try:
+        with AvroFile(io.new_input(location)) as file:  # type: ignore[var-annotated]
+            return file.header.meta.get(key)
+    except FileNotFoundError:
+        return None

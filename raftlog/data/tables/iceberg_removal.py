@@ -1,0 +1,76 @@
+"""Takes the rows of some keys out of an Iceberg table, by writing their files anew without them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyiceberg.expressions import AlwaysTrue, And, GreaterThanOrEqual, LessThanOrEqual
+from pyiceberg.io.pyarrow import ArrowScan, _dataframe_to_data_files
+
+from raftlog.data.tables.changes import without
+
+if TYPE_CHECKING:
+    from pyiceberg.io import FileIO
+    from pyiceberg.manifest import DataFile
+    from pyiceberg.table import FileScanTask, Table
+    from pyiceberg.table.metadata import TableMetadata
+    from pyiceberg.table.snapshots import Snapshot
+
+
+class Removal:
+    """The rows of some keys. Each attempt to commit asks anew, because others may have changed the table.
+
+    Args:
+        keys: with the table's types.
+    """
+
+    def __init__(self, keys: pa.Table) -> None:
+        self._keys = keys
+        self._rest: dict[tuple[str, ...], list[DataFile] | None] = {}
+        """A data file and its delete files -> files with its other rows; None: it has none of the keys."""
+
+    def files(self, table: Table, head: Snapshot | None) -> tuple[list[DataFile], list[DataFile]]:
+        """The files of a snapshot that have such rows, and new ones to take their place."""
+        removed: list[DataFile] = []
+        added: list[DataFile] = []
+        if head is None:
+            return removed, added
+        for task in table.scan(self._bounds(), snapshot_id=head.snapshot_id).plan_files():
+            name = (task.file.file_path, *sorted(each.file_path for each in task.delete_files))
+            if name not in self._rest:
+                self._rest[name] = self._rewrite(table, task)
+            if (rest := self._rest[name]) is not None:
+                removed.append(task.file)
+                added += rest
+        return removed, added
+
+    def _bounds(self) -> Any:
+        """A filter by which most files that have none of the keys are not opened."""
+        bounds: list[Any] = []
+        for name, column in zip(self._keys.column_names, self._keys.columns, strict=True):
+            low, high = pc.min_max(column).as_py().values() if _has_literals(column.type) else (None, None)
+            if low is not None:
+                bounds += [GreaterThanOrEqual(name, low), LessThanOrEqual(name, high)]  # type: ignore[call-arg,arg-type]
+        return And(AlwaysTrue(), *bounds) if bounds else AlwaysTrue()
+
+    def _rewrite(self, table: Table, task: FileScanTask) -> list[DataFile] | None:
+        def read(schema: Any) -> pa.Table:
+            return ArrowScan(table.metadata, table.io, schema, AlwaysTrue()).to_table([task])
+
+        keys = read(table.schema().select(*self._keys.column_names))
+        kept = without(keys, self._keys)
+        if len(kept) == len(keys):
+            return None
+        return files_with(read(table.schema()).take(kept), table.metadata, table.io) if len(kept) else []
+
+
+def files_with(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> list[DataFile]:
+    """Write rows that fit a table to new files."""
+    return list(_dataframe_to_data_files(metadata, rows, io)) if len(rows) else []
+
+
+def _has_literals(kind: pa.DataType) -> bool:
+    checks = (pa.types.is_integer, pa.types.is_string, pa.types.is_large_string, pa.types.is_large_binary)
+    return any(check(kind) for check in checks)

@@ -1,0 +1,44 @@
+"""A table of any format in a folder, as its users write and read it."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet
+from deltalake import DeltaTable
+from pyiceberg.catalog import Catalog, load_catalog
+
+import raftlog
+
+
+class Lake:
+    """One table, of the kind "iceberg", "delta" or "parquet"."""
+
+    def __init__(self, kind: str, folder: Path, name: str = "orders") -> None:
+        self.kind, self._folder = kind, folder
+        self.name = f"shop.{name}" if kind == "iceberg" else str(folder / kind / name)
+
+    @cached_property
+    def catalog(self) -> Catalog:
+        return load_catalog("lake", uri=f"sqlite:///{self._folder}/catalog.db", warehouse=str(self._folder))
+
+    def write(self, ds: Any, **options: Any) -> None:
+        if self.kind == "iceberg":
+            options["catalog"] = self.catalog
+        getattr(raftlog, f"write_{self.kind}")(ds, self.name, **options)
+
+    def table(self) -> pa.Table:
+        if self.kind == "iceberg":
+            return self.catalog.load_table(self.name).scan().to_arrow()
+        if self.kind == "delta":
+            return DeltaTable(self.name).to_pyarrow_table()
+        files = [pyarrow.parquet.read_table(each) for each in raftlog.parquet_files(self.name)]
+        return pa.concat_tables(files, promote_options="permissive")
+
+    def rows(self, *columns: str) -> list[tuple[Any, ...]]:
+        """These columns, in the order of the first."""
+        rows = self.table().select(columns).sort_by(columns[0]).to_pylist()
+        return [tuple(row.values()) for row in rows]

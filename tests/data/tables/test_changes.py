@@ -1,0 +1,84 @@
+"""Rows that replace or delete those of their key."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+from raftlog.data.tables.changes import Changes, combined, keyed_by
+from raftlog.errors import ConfigError, InvalidRecord
+
+TABLE = pa.schema({"id": pa.int64(), "name": pa.large_string()})
+
+
+def changes_of(rows: list[dict[str, Any]], kind: str = "rows", key: Any = "id") -> Changes:
+    keyed = keyed_by(key, "_tombstone", kind)
+    assert keyed is not None
+    return keyed.changes(*keyed.split(pa.Table.from_struct_array(pa.array(rows)), ["_key"], TABLE), TABLE)
+
+
+def plain(changes: Changes) -> tuple[dict[int, str], list[int]]:
+    return {row["id"]: row["name"] for row in changes.rows.to_pylist()}, sorted(
+        changes.deleted["id"].to_pylist()
+    )
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_last_row_of_a_key_counts(seed: int) -> None:
+    random = Random(seed)
+    rows = [
+        {"id": random.randrange(12), "name": str(n), "_tombstone": random.random() < 0.4} for n in range(40)
+    ]
+    last = {row["id"]: row for row in rows}
+    kept = {key: row["name"] for key, row in last.items() if not row["_tombstone"]}
+    blocks = [changes_of(rows[start : start + 3]) for start in range(0, 40, 3)]
+    assert plain(combined(blocks)) == (kept, sorted(last.keys() - kept.keys()))
+
+
+@pytest.mark.parametrize("key", [lambda n: b"%d" % n, lambda n: {"id": n}, int])
+def test_a_tombstone_has_the_key_of_its_record(key: Any) -> None:
+    row, tombstone = {"_key": key(1), "id": 1, "name": "a"}, {"_key": key(2), "_tombstone": True}
+    assert plain(changes_of([row, tombstone])) == ({1: "a"}, [2])
+    assert plain(changes_of([tombstone])) == ({}, [2])
+
+
+@pytest.mark.parametrize(
+    ("rows", "error", "text"),
+    [
+        ([{"id": 1}], ConfigError, "no boolean column '_tombstone'"),
+        ([{"name": "a", "_tombstone": False}], ConfigError, "names 'id'"),
+        ([{"id": None, "_tombstone": False}], InvalidRecord, "is null in some rows"),
+        ([{"id": None, "_tombstone": False, "_error": "no JSON"}], InvalidRecord, "no JSON"),
+        ([{"id": 1, "_key": b"7"}, {"_key": b"8", "_tombstone": True}], InvalidRecord, "differ in other"),
+        ([{"id": 1, "_key": b"a"}, {"_key": b"b", "_tombstone": True}], InvalidRecord, "not column 'id'"),
+    ],
+)
+def test_what_is_no_change(rows: Any, error: Any, text: str) -> None:
+    with pytest.raises(error, match=text):
+        changes_of(rows)
+
+
+@pytest.mark.parametrize("wrap", [lambda event: event, lambda event: {"payload": event}])
+def test_events_of_debezium(wrap: Any) -> None:
+    def of(*events: Any) -> Any:
+        return plain(changes_of([wrap(each) if each else {} for each in events], "debezium"))
+
+    made = {"op": "c", "before": None, "after": {"id": 1, "name": "a"}}
+    changed = {"op": "u", "before": made["after"], "after": {"id": 1, "name": "b"}}
+    deleted = {"op": "d", "before": {"id": 2, "name": None}, "after": None}
+    assert of(made) == ({1: "a"}, [])
+    assert of(deleted, None) == ({}, [2])
+    assert of(made, changed, deleted, None) == ({1: "b"}, [2])
+    with pytest.raises(InvalidRecord, match="operation 't'"):
+        of({"op": "t"})
+
+
+@pytest.mark.parametrize(
+    "wrong", [(None, "gone", "rows"), (None, None, "debezium"), ([], None, "rows"), ("id", None, "cdc")]
+)
+def test_arguments(wrong: Any) -> None:
+    with pytest.raises(ConfigError):
+        keyed_by(*wrong)

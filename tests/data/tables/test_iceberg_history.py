@@ -1,0 +1,178 @@
+"""Positions of an Iceberg table after what others do to its history, and what they cost."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import fastavro
+import pyarrow as pa
+import pytest
+
+from raftlog.data.tables.creation import Creation
+from raftlog.data.tables.iceberg import IcebergTable, Written
+from raftlog.data.tables.iceberg_removal import Removal
+from raftlog.data.tables.positions import Place, Step
+from raftlog.errors import ConfigError
+from tests.data.tables.iceberg_kit import (
+    NAME,
+    HookedCatalog,
+    expire,
+    make_catalog,
+    numbers,
+    position,
+    table_in,
+    write,
+    written,
+)
+from tests.data.tables.table_kit import TOPIC_ID, changes, patient, step
+
+pytestmark = pytest.mark.filterwarnings("ignore:Delete operation")
+
+
+@pytest.fixture
+def catalog(tmp_path: Path) -> HookedCatalog:
+    return make_catalog(tmp_path)
+
+
+def write_batches(catalog: HookedCatalog, partitions: int, count: int = 3) -> list[Any]:
+    """Ten rows each. Returns the snapshots."""
+    table, places = table_in(catalog), [Place(TOPIC_ID, each) for each in range(partitions)]
+    for start in range(0, 10 * count, 10):
+        offsets = dict.fromkeys(places, start), dict.fromkeys(places, start + 10)
+        table.append(written(table, range(start, start + 10)), Step("lake", {TOPIC_ID: "orders"}, *offsets))
+    return table.load().metadata.snapshots
+
+
+def roll_back(catalog: HookedCatalog, snapshot: Any) -> None:
+    catalog.load_table(NAME).manage_snapshots().rollback_to_snapshot(snapshot.snapshot_id).commit()
+
+
+def compact_and_expire(catalog: HookedCatalog) -> None:
+    table = catalog.load_table(NAME)
+    table.overwrite(table.scan().to_arrow())
+    expire(catalog.load_table(NAME))
+
+
+def set_properties(catalog: HookedCatalog, properties: dict[str, str]) -> None:
+    catalog.load_table(NAME).transaction().set_properties(properties).commit_transaction()
+
+
+def forget_metadata(catalog: HookedCatalog) -> None:
+    """As a hundred commits do."""
+    for each in catalog.load_table(NAME).metadata.metadata_log:
+        Path(each.metadata_file.removeprefix("file://")).unlink()
+
+
+@pytest.mark.parametrize("partitions", [1, 500])
+def test_rolled_back_compacted_and_expired(catalog: HookedCatalog, partitions: int) -> None:
+    snapshots = write_batches(catalog, partitions)
+    roll_back(catalog, snapshots[0])
+    assert position(catalog) == 10
+    compact_and_expire(catalog)
+    assert position(catalog) == 10
+    for each in snapshots:  # as Java's expiry does
+        Path(each.manifest_list.removeprefix("file://")).unlink()
+    assert position(catalog) == 10
+    write(catalog, 10, 40)
+    assert numbers(catalog) == [*range(40)]
+
+
+def test_a_catalog_that_sends_only_the_newest_snapshot(catalog: HookedCatalog, monkeypatch: Any) -> None:
+    roll_back(catalog, write_batches(catalog, 1)[0])
+    write(catalog, 0, 1, group="other")
+    table = catalog.load_table(NAME)
+    table.metadata = table.metadata.model_copy(update={"snapshots": [table.current_snapshot()]})
+    monkeypatch.setattr(catalog, "load_table", lambda _: table)
+    assert position(catalog) == 10
+
+
+def test_a_history_that_proves_nothing(catalog: HookedCatalog, caplog: pytest.LogCaptureFixture) -> None:
+    newest = write_batches(catalog, 1)[-1]
+    compact_and_expire(catalog)
+    assert (position(catalog), caplog.text) == (30, "")
+    forget_metadata(catalog)
+    assert position(catalog) == 30
+    assert "right unless they were rolled back" in caplog.text
+    catalog.load_table(NAME).delete("number < 5")
+    with pytest.raises(ConfigError, match="25 rows instead of 30") as raised:
+        position(catalog)
+    assert f"'raftlog.not-rolled-back.lake' to '{newest.snapshot_id}'" in str(raised.value.hint)
+    set_properties(catalog, {"raftlog.not-rolled-back.lake": str(newest.snapshot_id)})
+    assert position(catalog) == 30
+
+
+def test_a_snapshot_does_not_grow_with_the_partitions(catalog: HookedCatalog) -> None:
+    set_properties(catalog, {"write.metadata.previous-versions-max": "2"})
+    snapshots = write_batches(catalog, 500, count=5)
+    assert max(len(each.summary["raftlog.offsets.lake"]) for each in snapshots) < 20
+    folder = Path(snapshots[0].manifest_list.removeprefix("file://")).parent
+    assert len(list(folder.glob("*.metadata.json"))) == 3
+    with open(snapshots[-1].manifest_list.removeprefix("file://"), "rb") as file:
+        assert len(list(fastavro.reader(file))) == 5, "other readers take the manifest list"
+    roll_back(catalog, snapshots[1])
+    assert position(catalog) == 20, "although no metadata file of that time is left"
+
+
+def test_a_table_may_keep_its_metadata(catalog: HookedCatalog) -> None:
+    set_properties(catalog, {"write.metadata.delete-after-commit.enabled": "false"})
+    write(catalog, 0, 1)
+    assert catalog.load_table(NAME).properties["write.metadata.delete-after-commit.enabled"] == "false"
+
+
+def test_a_table_of_an_earlier_release_goes_on(catalog: HookedCatalog) -> None:
+    """That had all offsets in each summary, and no count of rows in the property."""
+    table = catalog.load_table(NAME)
+    for end in (10, 20):
+        positions = {TOPIC_ID: {"topic": "orders", "offsets": dict.fromkeys(map(str, range(100)), end)}}
+        table.append(
+            pa.table({"number": range(end - 10, end)}), {"raftlog.offsets.lake": json.dumps(positions)}
+        )
+    kept = {"snapshot": table.metadata.current_snapshot_id, "positions": positions}
+    set_properties(catalog, {"raftlog.offsets.lake": json.dumps(kept)})
+    write(catalog, 20, 30)
+    roll_back(catalog, table.metadata.snapshots[0])
+    write(catalog, 10, 40)
+    assert numbers(catalog) == [*range(40)]
+
+
+@pytest.mark.parametrize("rows", [0, 10])
+def test_a_branch_has_its_own_rows_and_offsets(catalog: HookedCatalog, rows: int) -> None:
+    if rows:
+        write(catalog, 0, rows)
+    branch = IcebergTable(NAME, catalog, patient(), branch="audit")
+    branch.append(written(branch, range(rows, 20)), step(rows, 20))
+    table = catalog.load_table(NAME)
+    head = table.metadata.refs["audit"].snapshot_id
+    assert sorted(table.scan(snapshot_id=head).to_arrow()["number"].to_pylist()) == [*range(20)]
+    assert branch.positions(step(0, 0)).offsets == {Place(TOPIC_ID, 0): 20}
+    assert (numbers(catalog), position(catalog)) == ([*range(rows)], rows or None)
+    table.manage_snapshots().set_current_snapshot(head).commit()
+    assert position(catalog) == 20, "published"
+
+
+def test_rows_are_replaced_as_the_table_is_at_the_commit(catalog: HookedCatalog) -> None:
+    write(catalog, 0, 5)
+    write(catalog, 5, 10)
+
+    def overtake(commit: Any) -> Any:
+        write(catalog, 0, 3, group="other")
+        return commit()
+
+    catalog.hooks = [overtake]
+    table = table_in(catalog)
+    new = written(table, range(2, 3))
+    table.append(Written(new.files, new.metadata, Removal(changes([2], [1, 99]).keys)), step(10, 13))
+    assert (numbers(catalog), position(catalog)) == ([0, 0, *range(2, 10)], 13)
+    assert len(table.load().metadata.snapshots) == 4
+
+
+@pytest.mark.parametrize(
+    ("by", "error"), [("day(nothing)", "names 'nothing'"), ("day(number)", "cannot be made")]
+)
+def test_a_table_that_cannot_be_made(catalog: HookedCatalog, by: str, error: str) -> None:
+    table = IcebergTable("shop.new", catalog, patient(), creation=Creation(None, (by,)))
+    with pytest.raises(ConfigError, match=error):
+        table.add_columns(pa.schema({"number": pa.int64()}))
+    assert table.find() is None
