@@ -69,8 +69,8 @@ def prepare_for_table(
     widens: Widens = never,
     record_columns: Sequence[str] = (),
 ) -> Origin:
-    """Let a Dataset read for a table, before it runs. JSON without a schema gets the table's types, unless a
-    transformation comes between: that expects what the topic has, and may make anything of it.
+    """Let a Dataset read for a table, before it runs. JSON without a schema gets the table's types: see
+    :meth:`~raftlog.data.typed.TypedValues.for_table`.
 
     Args:
         table: its columns. None: it does not exist yet.
@@ -91,8 +91,8 @@ def prepare_for_table(
             continue
         more = tuple(name for name in needed if name not in typed.marked)
         added |= dict.fromkeys(f"_{name}" for name in more)
-        if is_direct and table is not None:
-            typed = typed.for_table(table, widens)
+        if table is not None:
+            typed = typed.for_table(table, widens, is_direct)
             write_further_dead_letters(source, typed)
         source.typed = replace(typed, marked=typed.marked + more)
     return replace(origin_of(ds), needed=tuple(f"_{name}" for name in needed), added=tuple(added))

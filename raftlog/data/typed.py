@@ -19,7 +19,7 @@ from raftlog.data.naming import ERROR, RAW_KEY, TOMBSTONE, VALUE, Naming, column
 from raftlog.errors import ConfigError, DeserializationError, InvalidRecord
 from raftlog.record.arrow import np, pa
 from raftlog.record.columns import SCHEMA
-from raftlog.schemas.inferring import Widens, never, schema_for
+from raftlog.schemas.inferring import Widens, never, schema_for, settles
 from raftlog.schemas.json_schema import JsonSchema
 from raftlog.schemas.keys import Keys
 from raftlog.schemas.value_schema import ValueSchema, decode_present, spread, take_rows
@@ -92,13 +92,25 @@ class TypedValues:
         """The same for more records."""
         return self._inferred(seen, {}, never)
 
-    def for_table(self, table: pa.Schema, widens: Widens) -> TypedValues:
-        """The same with the types of a table, where the user has given none."""
+    def for_table(self, table: pa.Schema, widens: Widens, is_direct: bool) -> TypedValues:
+        """The same with the types of a table, where the user has given none.
+
+        Args:
+            is_direct: the rows go there as they are. A transformation expects what the topic has, and may
+                make anything of it, so the table only decides among the types that a field has there.
+        """
         columns = self.arrow_schema.names
         names = zip(columns, self.naming.in_table(columns, table.names), strict=True)
-        return self._inferred(
-            self.seen, {one: table.field(other).type for one, other in names if other in table.names}, widens
-        )
+        present = {one: table.field(other).type for one, other in names if other in table.names}
+        if not is_direct:
+            shapes = self.seen["value"].fields if "value" in self.seen else {}
+            present = {
+                column: present[column]
+                for column, name in self.naming.fields.items()
+                if column in present and name in shapes and settles(shapes[name], present[column])
+            }
+            widens = never
+        return self._inferred(self.seen, present, widens)
 
     def _inferred(self, seen: Seen, present: dict[str, pa.DataType], widens: Widens) -> TypedValues:
         schema, keys = self.schema, self.keys
@@ -106,13 +118,13 @@ class TypedValues:
             types = {
                 name: present[column] for column, name in self.naming.fields.items() if column in present
             }
-            schema = schema_for(seen["value"], types, widens)
-        if "key" in seen:
+            schema = schema_for(seen["value"], types, widens, schema.kind)
+        if "key" in seen and keys is not None:
             kinds = [present.get(column) for column, name in self.naming.record.items() if name == "key"]
             types = {
                 each.name: each.type for kind in kinds if isinstance(kind, pa.StructType) for each in kind
             }
-            keys = Keys(schema_for(seen["key"], types, widens))
+            keys = Keys(schema_for(seen["key"], types, widens, keys.schema.kind))
         return replace(self, schema=schema, keys=keys, seen=seen)
 
     def decode(self, table: pa.Table) -> tuple[pa.StructArray, pa.Array | None, dict[int, str]]:

@@ -91,6 +91,7 @@ class Typing:
         self._warned: set[str] = set()
         self._schemas = {name: self._ask(name) for name in self._given}
         self._seen: Seen = {name: Objects() for name, each in self._schemas.items() if each is None}
+        self._inferred: dict[str, ValueSchema] = {}
         self._typed()
 
     def of(self, log: Log | None, spans: Sequence[Span], isolation: str) -> TypedValues:
@@ -111,7 +112,10 @@ class Typing:
         return schema_of(self._given[name], self._topics[0], name == "key")
 
     def _typed(self) -> TypedValues:
-        schemas = {name: each or schema_for(self._seen[name]) for name, each in self._schemas.items()}
+        for name, objects in self._seen.items():
+            before = self._inferred.get(name)
+            self._inferred[name] = schema_for(objects, before=None if before is None else before.kind)
+        schemas = {name: each or self._inferred[name] for name, each in self._schemas.items()}
         keys = Keys(schemas["key"]) if "key" in schemas else None
         typed = TypedValues(
             schemas["value"], self._columns, self._on_error, marked=self._marked, keys=keys, seen=self._seen

@@ -1,9 +1,5 @@
 """Chooses the columns for JSON values that have no schema: the narrowest that hold all values, or those of
 the table for which they are.
-
-::
-
-    null  <  boolean, object, list, integer < double  <  text
 """
 
 from __future__ import annotations
@@ -50,7 +46,10 @@ def check_objects(seen: Objects, argument: str = "schema") -> None:
 
 
 def schema_for(
-    seen: Objects, present: Mapping[str, pa.DataType] | None = None, widens: Widens = never
+    seen: Objects,
+    present: Mapping[str, pa.DataType] | None = None,
+    widens: Widens = never,
+    before: pa.StructType | None = None,
 ) -> JsonSchema:
     """The columns for such values. Text stays text, also if it looks like a time, and objects with very many
     names become maps. A value with other fields does not fit: nothing is left out in silence.
@@ -58,15 +57,47 @@ def schema_for(
     Args:
         present: the types that a table has for fields. They count, whatever the values are.
         widens: which of these can be changed.
+        before: the columns of earlier batches. They only widen, so one stray text does not take a column of
+            numbers away from a running program.
     """
-    return JsonSchema(_struct(seen.fields, present or {}, widens), more_fields=False)
+    present, earlier = present or {}, {each.name: each.type for each in before or ()}
+    fields = {
+        name: _field(each, present[name], widens)
+        if name in present
+        else _field(each, earlier.get(name), _always)
+        for name, each in seen.fields.items()
+    }
+    return JsonSchema(_closed(fields), more_fields=False)
+
+
+def settles(shape: Shape, present: pa.DataType) -> bool:
+    """Whether values have different types, one of which is that of a table's column: the others are stray."""
+    kinds = pa.types
+    checks = {
+        int: kinds.is_integer,
+        float: kinds.is_floating,
+        bool: kinds.is_boolean,
+        dict: kinds.is_struct,
+        list: is_list,
+    }
+    found = shape.kinds | ({float} if int in shape.kinds else set())
+    return _narrowest(shape).takes_any and any(
+        check(present) for kind, check in checks.items() if kind in found
+    )
+
+
+def _always(present: pa.DataType, wider: pa.DataType) -> bool:
+    return True
+
+
+def _closed(fields: Mapping[str, Field]) -> Field:
+    return replace(
+        struct_of([replace(each, name=name, key=name) for name, each in fields.items()]), is_closed=True
+    )
 
 
 def _struct(shapes: Mapping[str, Shape], present: Mapping[str, pa.DataType], widens: Widens) -> Field:
-    fields = [
-        replace(_field(each, present.get(name), widens), name=name, key=name) for name, each in shapes.items()
-    ]
-    return replace(struct_of(fields), is_closed=True)
+    return _closed({name: _field(each, present.get(name), widens) for name, each in shapes.items()})
 
 
 def _field(shape: Shape, present: pa.DataType | None, widens: Widens) -> Field:
@@ -74,6 +105,8 @@ def _field(shape: Shape, present: pa.DataType | None, widens: Widens) -> Field:
     if present is None or kinds.is_null(present):
         return _narrowest(shape)
     if kinds.is_struct(present):
+        if shape.any_name is not None and widens(present, (wider := _map(_narrowest(shape.any_name))).type):
+            return wider
         parts = {each.name: each.type for each in present}
         return _struct(dict.fromkeys(parts, shape.any_name or Shape()) | shape.names, parts, widens)
     if is_list(present):

@@ -16,11 +16,13 @@ from raftlog.data.encoding import Layout, encode
 from raftlog.data.naming import Naming
 from raftlog.data.origin import Origin, prepare_for_table
 from raftlog.data.source import TopicDatasource
-from raftlog.data.typed import plain_column
+from raftlog.data.typed import TypedValues, plain_column
 from raftlog.data.value_types import typing_of
 from raftlog.errors import ConfigError
 from raftlog.record.codec import decode_batch
 from raftlog.schemas import Registry
+from raftlog.schemas.inferring import never, schema_for
+from raftlog.schemas.shapes import Objects
 from tests.data.data_kit import spans_of
 
 USUAL = ["key", "topic", "partition", "offset", "timestamp", "headers"]
@@ -179,3 +181,12 @@ def test_reading_for_a_table_on_ray(log, topic, monkeypatch, caplog) -> None:
     raftlog.write_topic(same, "copy", schema="json", key="_key", key_schema="json", log=log)
     with log.consumer("copy") as consumer:
         assert {(each.key, each.value) for each in consumer.records(until="end")} == {*RECORDS}
+
+
+def test_before_a_transformation_a_table_only_settles_doubts() -> None:
+    seen = {"value": Objects()}
+    seen["value"].learn([b'{"count":1,"euros":1.5,"day":"1 May"}', b'{"count":"n/a"}'])
+    typed = TypedValues(schema_for(seen["value"]), None, "raise", seen=seen)
+    table = pa.schema({"count": pa.int64(), "euros": pa.int64(), "day": pa.date32()})
+    assert typed.for_table(table, never, True).arrow_schema == table
+    assert typed.for_table(table, never, False).arrow_schema.types == [pa.int64(), pa.float64(), pa.string()]

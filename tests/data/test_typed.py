@@ -139,7 +139,7 @@ def test_what_is_there(log: raftlog.Log, topic: str) -> None:
     assert first.arrow_schema.names == ["offset", "id", "x", "late", "_error", "_value"]
     later = typing.of(log, spans_of(log, topic), "read_committed").arrow_schema
     assert later.names == ["offset", "id", "x", "late", "amount", "value_timestamp", "_error", "_value"]
-    assert (first.arrow_schema.field("id").type, later.field("id").type) == (pa.int64(), pa.string())
+    assert later.field("id").type == pa.int64(), "a stray text does not fit"
     table = read(log, "there", "json", ["offset"])
     assert table["_error"].null_count == 1200
     assert table["id"].to_pylist() == [*range(1200)]

@@ -138,3 +138,19 @@ def test_empty_values_are_not_searched_for(monkeypatch) -> None:
     monkeypatch.delattr("raftlog.schemas.json_parsing.mark_refused")
     given = [b'{"id":1}', b"", b'{"id":2}']
     assert infer_schema(given).decode(pa.array(given)).reasons == {1: "the value is empty"}
+
+
+def test_the_columns_of_earlier_batches_only_widen() -> None:
+    first = texts({"n": 1, "b": True, "by": {"a": 1}, "late": None})
+    later = texts(
+        {"n": 1.5, "late": [1]}, {"n": "n/a"}, {"b": 0}, *({"by": {f"n{each}": 1}} for each in range(300))
+    )
+    seen = Objects()
+    seen.learn(first + later)
+    schema = schema_for(seen, before=infer_schema(first).kind)
+    wanted = [pa.float64(), pa.bool_(), pa.map_(pa.string(), pa.int64()), pa.list_(pa.int64())]
+    assert [each.type for each in schema.kind] == wanted
+    assert schema.decode(pa.array(later)).reasons == {
+        1: "n is text, not double",
+        2: "b is a number, not bool",
+    }

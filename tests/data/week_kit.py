@@ -1,0 +1,106 @@
+"""A week of orders as JSON, with all that happens to such a feed, and what DuckDB reads in it.
+
+=========  ==========================================================================================
+nights     ``paid`` and ``address`` are null, and ``items`` is empty; so the week begins
+day 2 on   ``city`` comes; now and then ``count`` is "n/a", or a value is cut off
+day 3 on   ``value`` has fractions; ``address`` gets ``zip``
+day 4 on   ``coupon`` is gone
+day 5 on   ``sku`` is sometimes a number
+always     orders are changed and deleted; records come twice, or with a ``timestamp`` of hours ago
+=========  ==========================================================================================
+"""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime, timedelta
+from random import Random
+
+import duckdb
+import pyarrow as pa
+
+MONDAY = datetime(2026, 1, 5, tzinfo=UTC)
+FIELDS = {
+    "id": "BIGINT",
+    "timestamp": "VARCHAR",
+    "value": "DOUBLE",
+    "count": "BIGINT",
+    "sku": "VARCHAR",
+    "paid": "BOOLEAN",
+    "coupon": "VARCHAR",
+    "city": "VARCHAR",
+    "address": {"street": "VARCHAR", "zip": "BIGINT"},
+    "items": [{"sku": "VARCHAR", "price": "DOUBLE"}],
+}
+
+
+def week(per_hour=6, seed=0):
+    """For each of its 168 hours, the keys and values of the records."""
+    random, hours = Random(seed), []
+    for hour in range(7 * 24):
+        records = []
+        for number in range(per_hour):
+            order = random.randrange(hour * per_hour + number + 1)
+            value = json.dumps(_order(random, order, hour), ensure_ascii=False).encode()
+            luck = random.random()
+            if luck < 0.05:
+                value = None
+            elif luck < 0.07 and hour >= 24:
+                value = value[:-3]
+            records += [(b"%d" % order, value)] * (2 if luck > 0.95 else 1)
+        hours.append(records)
+    return hours
+
+
+def _order(random, order, hour):
+    day, is_night = hour // 24 + 1, hour % 24 < 6
+    late = random.randrange(30) if random.random() < 0.1 else 0
+    address = {"street": f"Straße {order}"} | ({"zip": 50000 + order} if day >= 3 else {})
+    items = [{"sku": f"A{each}", "price": each + 0.25} for each in range(random.randrange(3))]
+    made = {
+        "id": 20260105000000000 + order,
+        "timestamp": (MONDAY + timedelta(hours=hour - late)).isoformat(),
+        "value": random.randrange(400) / 4 if day >= 3 else random.randrange(100),
+        "count": "n/a" if day >= 2 and random.random() < 0.02 else random.randrange(9),
+        "sku": order if day >= 5 and random.random() < 0.3 else f"A{order}",
+        "paid": None if is_night else random.random() < 0.8,
+        "address": None if is_night else address,
+        "items": [] if is_night else items,
+    }
+    if day < 4:
+        made["coupon"] = random.choice([None, "WINTER"])
+    if day >= 2:
+        made["city"] = random.choice(["Bonn", "Köln", 'a "village"'])
+    return made
+
+
+def expected(records):
+    """For each record its FIELDS as DuckDB reads them, and whether it ``is_unfit`` or ``is_tombstone``."""
+    values = pa.array([value for _, value in records], pa.binary()).cast(pa.string())
+    with duckdb.connect(config={"threads": 1, "autoinstall_known_extensions": False}) as connection:
+        connection.register("raw", pa.table({"number": range(len(values)), "text": values}))
+        rows = connection.execute(
+            f"""
+            WITH parsed AS (SELECT *, CASE WHEN json_valid(text) THEN text END AS whole FROM raw),
+            judged AS (
+                SELECT *, text IS NOT NULL
+                    AND (whole IS NULL OR json_type(whole, '$.count') = 'VARCHAR') AS unfit
+                FROM parsed
+            )
+            SELECT json_transform(CASE WHEN NOT unfit THEN whole END, '{json.dumps(FIELDS)}'),
+                unfit, text IS NULL
+            FROM judged ORDER BY number
+            """
+        ).fetchall()
+    return [
+        (fields or dict.fromkeys(FIELDS)) | {"is_unfit": unfit, "is_tombstone": deleted}
+        for fields, unfit, deleted in rows
+    ]
+
+
+def as_expected(row):
+    """The same of a row that has ``_error`` and ``_tombstone``. Columns that it lacks are null."""
+    made = {name: row.get(name) for name in FIELDS}
+    if made["address"] is not None:
+        made["address"] = {name: made["address"].get(name) for name in FIELDS["address"]}
+    return made | {"is_unfit": row["_error"] is not None, "is_tombstone": row["_tombstone"]}
