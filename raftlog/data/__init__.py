@@ -13,5 +13,8 @@ together with the group's offsets up to which they were read.
 ``streaming.py`` combines both into an unbounded iterator of micro-batches. ``groups.py`` finds the groups'
 committed offsets.
 
+With a schema, ``value_types.py`` finds out what the values are, ``typed.py`` makes columns of them, and
+``naming.py`` says what these are called. ``lineage.py`` tells a writer how its rows were read.
+
 Begin with ``source.py``, then read ``sink.py``.
 """

@@ -27,7 +27,7 @@ from raftlog.record.rows import Rows
 from raftlog.schemas.value_schema import ValueSchema
 
 if TYPE_CHECKING:
-    from raftlog.data.origin import Origin
+    from raftlog.data.lineage import Origin
     from raftlog.schemas.keys import Keys
 
 ANY_PARTITION: Final = -1

@@ -1,66 +1,22 @@
-"""What the rows of a Dataset were when they were read, for whoever writes them."""
+"""Lets the reads of a Dataset suit the table to which it is written."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
-from raftlog.data.naming import Naming, check_record_columns
-from raftlog.data.restoring import restored
+from raftlog.data.lineage import Origin, origin_of
+from raftlog.data.naming import check_record_columns
 from raftlog.data.source import sources_of
-from raftlog.record.arrow import pa
+from raftlog.data.unfit import write_further_dead_letters
 from raftlog.schemas.inferring import Widens, never
 
 if TYPE_CHECKING:
+    import pyarrow as pa
     import ray.data
 
-
-@dataclass(frozen=True)
-class Origin:
-    """The reads of a Dataset. It knows nothing of one that is materialized, or not made of typed reads."""
-
-    schema: pa.Schema | None = None
-    """Of the rows that are read."""
-    naming: Naming | None = None
-    is_direct: bool = False
-    """The Dataset has just these rows."""
-    through_numpy: bool = False
-    """A function has got them as numpy's arrays."""
-    needed: tuple[str, ...] = ()
-    """Columns of the record that the writer has asked for. They keep their names."""
-    added: tuple[str, ...] = ()
-    """Those of them that the program has not asked for."""
-
-    def restore(self, rows: pa.Table) -> pa.Table:
-        """The rows with what numpy has lost of them."""
-        return restored(rows, self.schema) if self.through_numpy and self.schema is not None else rows
-
-    def for_table(self, rows: pa.Table, table: Collection[str]) -> pa.Table:
-        """The rows as they go into a table with these columns."""
-        if self.naming is None:
-            return rows
-        return self.restore(rows).rename_columns(self.naming.in_table(rows.column_names, table, self.needed))
-
-
-def origin_of(ds: ray.data.Dataset) -> Origin:
-    """What a Dataset reads when it runs."""
-    reads = [each.typed for each in sources_of(ds)]
-    typed = [each for each in reads if each is not None]
-    if not typed or len(typed) < len(reads) or len({each.naming.is_plain for each in typed}) > 1:
-        return Origin()
-    naming = Naming(
-        {column: name for each in typed for column, name in each.naming.record.items()},
-        {column: name for each in typed for column, name in each.naming.fields.items()},
-        typed[0].naming.is_plain,
-    )
-    fields = {field.name: field for each in typed for field in each.arrow_schema}
-    operators = list(_operators(ds._logical_plan.dag))
-    through_numpy = any(
-        getattr(each, "batch_format", None) in ("default", "numpy") and hasattr(each, "fn")
-        for each in operators
-    )
-    return Origin(pa.schema(fields.values()), naming, len(operators) == 1, through_numpy)
+__all__ = ["Origin", "prepare_for_table"]
 
 
 def prepare_for_table(
@@ -80,8 +36,6 @@ def prepare_for_table(
     Raises:
         As :func:`raftlog.write_topic`: dead letters for what only this table refuses cannot be written.
     """
-    from raftlog.data.unfit import write_further_dead_letters  # it writes topics, which needs origin_of
-
     needed = check_record_columns(record_columns)
     is_direct = not ds._logical_plan.dag.input_dependencies
     added: dict[str, None] = {}
@@ -96,10 +50,3 @@ def prepare_for_table(
             write_further_dead_letters(source, typed)
         source.typed = replace(typed, marked=typed.marked + more)
     return replace(origin_of(ds), needed=tuple(f"_{name}" for name in needed), added=tuple(added))
-
-
-def _operators(operator: Any) -> Iterator[Any]:
-    """Those of a logical plan. Ray has no public API for this."""
-    yield operator
-    for each in operator.input_dependencies:
-        yield from _operators(each)

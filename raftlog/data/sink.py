@@ -47,7 +47,7 @@ from raftlog.client.cluster.retry import retry
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, place_of
 from raftlog.data.encoding import ANY_PARTITION, Layout, encode, encode_table
 from raftlog.data.groups import committed_offsets, own_transactional_id, transactional_id
-from raftlog.data.origin import origin_of
+from raftlog.data.lineage import origin_of
 from raftlog.data.source import offsets_of
 from raftlog.data.spans import Offsets
 from raftlog.errors import (
