@@ -75,8 +75,6 @@ class TopicDatasource(Datasource):
         self.typed = typed
         """How they are read, which a table may have changed."""
         self.group = group
-        self.is_in_table = False
-        """Whether a table has the records, and says where the group is."""
 
     @property
     def offsets(self) -> Offsets:
