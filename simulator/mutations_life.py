@@ -163,10 +163,9 @@ LIFE: Final = (
     _bug(
         "volumes that are needed are removed with the others",
         "broker.partitions.volume_upkeep",
-        "        self._unneeded.note(unneeded)\n",
-        "        self._unneeded.note({each: set() for each in needed if each in found} | unneeded)\n"
-        "        self._unneeded.keep = list\n",
-        _SHORT,
+        "elif number or thing not in found:",
+        "else:",
+        _OBJECTS,
     ),
     _bug(
         "what is unneeded since when is only in memory",
