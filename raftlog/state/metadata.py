@@ -88,6 +88,9 @@ _ARCHIVED_SNAPSHOT_VERSION: Final = 4
 """With the archive, which needs feature level 5."""
 _GROUPED_SNAPSHOT_VERSION: Final = 5
 """With settings of groups, which need feature level 6."""
+_GAPS_SNAPSHOT_VERSION: Final = 6
+"""With the gaps of topics."""
+GAPS_LEVEL: Final = 7
 
 
 class _Snapshot(SnapshotStruct, frozen=True):
@@ -119,6 +122,10 @@ class _GroupedSnapshot(_ArchivedSnapshot, frozen=True):
     group_settings: dict[str, dict[str, str]]
 
 
+class _GapsSnapshot(_GroupedSnapshot, frozen=True):
+    gaps: dict[bytes, int]
+
+
 _Check: TypeAlias = Callable[..., RaftlogError | None]
 _Apply: TypeAlias = Callable[..., object]
 
@@ -147,6 +154,7 @@ class MetadataState:
         "deletions",
         "feature_level",
         "founders",
+        "gaps",
         "group_settings",
         "next_broker_id",
         "next_producer_id",
@@ -173,6 +181,9 @@ class MetadataState:
         self.brokers: dict[int, Broker] = {}
         self.topics: dict[str, Topic] = {}
         self._topics_by_id: dict[bytes, Topic] = {}
+        self.gaps: dict[bytes, int] = {}
+        """Topic id -> with how many gaps of offsets a partition begins that is added to it. The cluster has
+        lost all disks, and with them perhaps a partition of that number."""
         self.deletion_revision = 0
         """The applied index of the last deletion of a topic."""
         self.deletions: dict[bytes, tuple[int, Topic]] = {}
@@ -701,6 +712,14 @@ class MetadataState:
             list(self.topics.values()),
         )
         secured = self.security, list(self.users.values()), list(self.acls), list(self.quotas.items())
+        if gaps := {
+            topic_id: count for topic_id, count in self.gaps.items() if topic_id in self._topics_by_id
+        }:
+            return msgspec.msgpack.encode(
+                _GapsSnapshot(
+                    _GAPS_SNAPSHOT_VERSION, *state, *secured, self.archive, self.group_settings, gaps
+                )
+            )
         if self.group_settings:
             return msgspec.msgpack.encode(
                 _GroupedSnapshot(
@@ -726,6 +745,7 @@ class MetadataState:
             _SECURED_SNAPSHOT_VERSION: _SecuredSnapshot,
             _ARCHIVED_SNAPSHOT_VERSION: _ArchivedSnapshot,
             _GROUPED_SNAPSHOT_VERSION: _GroupedSnapshot,
+            _GAPS_SNAPSHOT_VERSION: _GapsSnapshot,
         }
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, newer)
         restored = cls()
@@ -751,6 +771,8 @@ class MetadataState:
             restored.archive = state.archive
         if isinstance(state, _GroupedSnapshot):
             restored.group_settings = state.group_settings
+        if isinstance(state, _GapsSnapshot):
+            restored.gaps = state.gaps
         return restored
 
     def __eq__(self, other: object) -> bool:

@@ -199,3 +199,18 @@ def test_each_loss_leaves_a_gap_of_its_own(after_loss: Archived) -> None:
 def test_offsets_outside_of_gaps_are_counted() -> None:
     assert offsets_between(7, 7) == offsets_between(9, 7) == 0
     assert offsets_between(7, 9 + 3 * GAP_OFFSETS) == 2
+
+
+def test_a_partition_that_is_added_again_gives_out_no_offset_of_its_lost_predecessor(
+    after_loss: Archived,
+) -> None:
+    async def check() -> None:
+        log = after_loss.log()
+        await log.create_topic("new")
+        for topic, first in (("orders", GAP_OFFSETS), ("new", 0)):
+            await log.add_partitions(topic, 1, allow_key_reorder=True)
+            assert await send(log, topic, 0, 2, partition=1) == [first, first + 1]
+        await log.close()
+
+    after_loss.run(check())
+    after_loss.cluster.close()

@@ -32,7 +32,7 @@ from raftlog.errors import DamagedData, DataDirError
 from raftlog.raft.types import Append, ConfState, Entry, HardState
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.volume import Volume
-from raftlog.state.metadata import METADATA_TOPIC_ID, MetadataState
+from raftlog.state.metadata import GAPS_LEVEL, METADATA_TOPIC_ID, MetadataState
 from raftlog.state.partition import PartitionState
 from raftlog.state.restored import restored_metadata, restored_state
 from raftlog.storage.config import ReplicaSpec
@@ -80,6 +80,12 @@ async def restore_broker(
     metadata.archive = archive or metadata.archive
     # An interrupted restore begins again from the cut with which this cluster took the archive.
     is_last = cut.kind == CLEAN_STOP or (cut.follows_stop and cut.cluster_id == plan.cluster_id)
+    # With a clean stop nothing is lost. But a copy may lack that the cluster has gone on from there.
+    histories = 0 if is_last and not is_copy else await count_beginnings(bucket, cut, plan.cluster_id)
+    if histories and metadata.feature_level >= GAPS_LEVEL:
+        metadata.gaps = {
+            each.topic_id: cut.gaps + histories for each in metadata.topics.values() if not each.internal
+        }
     store = await BrokerStore.open(disk, disk_id=identity.disk_id)
     try:
         spec = metadata_spec(identity.metadata_voters, identity.metadata_replica)
@@ -90,8 +96,6 @@ async def restore_broker(
         ]
         first, *logs = await store.create_many([spec, *others])
         await _fill(store, first, Contents(snapshot, []))
-        # With a clean stop nothing is lost. But a copy may lack that the cluster has gone on from there.
-        histories = 0 if is_last and not is_copy else await count_beginnings(bucket, cut, plan.cluster_id)
 
         async def restore(log: ReplicaLog) -> None:
             spec, contents = log.spec, Contents(None, [])
