@@ -108,6 +108,14 @@ class ResumeProducer(CommandStruct, frozen=True):
     sequence: int
 
 
+class KeepProducers(CommandStruct, frozen=True):
+    """These producers count as used now, if they are known."""
+
+    type = 14
+    needs_level = 7
+    producer_ids: tuple[int, ...]
+
+
 class SetVolumes(CommandStruct, frozen=True):
     """The records below the end of these volumes are the ones in them (compaction). Every replica that has
     the volumes drops what they replace."""
@@ -164,6 +172,7 @@ Command: TypeAlias = (
     | DeleteQueue
     | SettleWithResults
     | ResultsWritten
+    | KeepProducers
     | SetSchedule
     | DeleteSchedule
     | AnnounceOccurrence
@@ -184,6 +193,7 @@ _codec: Final[CommandCodec[Command]] = CommandCodec(
     DeleteQueue,
     SettleWithResults,
     ResultsWritten,
+    KeepProducers,
     SetSchedule,
     DeleteSchedule,
     AnnounceOccurrence,
@@ -654,6 +664,13 @@ class PartitionState:
             return None
         if isinstance(command, ExpireProducers):
             return self._expire(command.before_ms)
+        if isinstance(command, KeepProducers):
+            for each in command.producer_ids:
+                if each in self.producers:
+                    self.producers[each] = msgspec.structs.replace(
+                        self.producers.pop(each), last_time_ms=time_ms
+                    )
+            return None
         if isinstance(command, ResultsWritten):
             self.queues.outbox.apply(command)
             return None

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Self
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from typer.testing import CliRunner
@@ -35,7 +35,7 @@ def test_the_examples_run_one_after_another_and_again(
         monkeypatch.setattr(raftlog, "start", lambda: cluster.log)
         monkeypatch.setattr(raftlog, "connect", lambda **_: cluster.log)
         for times in (1, 2):
-            names: dict[str, Any] = {}
+            names: dict[str, Any] = {"signal": Mock()}  # pytest keeps its handlers
             for program in programs:
                 exec(compile(program, "README.md and GUIDE.md", "exec"), names)
             acknowledged, *found, mail = capsys.readouterr().out.splitlines()

@@ -274,8 +274,6 @@ class Deliveries:
     def _take_in(self, found: Found) -> None:
         queue, host = self._queue, self._replica.host
         self._table.move(self._table.outside(found.others, *_UNAVAILABLE), Place.NO_TASK)
-        if self.keys is not None:
-            self.keys.add(each for each in found.keys if not queue.is_done(each[0]))
         if self.priorities is not None:
             for priority, offsets in found.priorities.items():
                 self.priorities.add(priority, Runs.of(offsets))
@@ -287,6 +285,12 @@ class Deliveries:
             if self._pauses.time_of(offset) is None:
                 self._suspects.add(offset, offset + 1)
                 self._pause(offset, queue.returned[offset][1] - self._replica.leader_time_ms())
+        if self.keys is not None:
+            aside = found.tasks.without(self._table.outside(found.tasks, *_UNAVAILABLE))
+            for times in (self._due, self._pauses):
+                aside.update(times.among(found.tasks))
+            priorities = {offset: each for each, offsets in found.priorities.items() for offset in offsets}
+            self.keys.add((each for each in found.keys if not queue.is_done(each[0])), priorities, aside)
         self._place(found.tasks)
         if self._table[Place.DELAYED]:
             self._set_timer()
@@ -439,16 +443,15 @@ class Deliveries:
     def _keep_key_rate(self, keys: KeyOrder, picked: Runs, key_rate: float) -> Runs:
         """Those of the tasks whose keys may begin another one. The others pause."""
         now_ms = self._replica.host.now_ms()
-        early, following = keys.begin(picked, now_ms, 1000 / key_rate if key_rate else 0.0)
-        for offset, due_ms in early.items():
+        times = keys.begin(picked, now_ms, 1000 / key_rate if key_rate else 0.0)
+        for offset, due_ms in times.items():
             self._pause(offset, due_ms - now_ms)
-        paused = Runs.of(early)
-        if paused or following:
-            self._place(paused)
-            self._place(following)
+        waiting = Runs.of(sorted(times))
+        if waiting:
+            self._place(waiting)
             self._set_timer()
             self._news.wake()
-        return picked.without(paused)
+        return picked.without(waiting)
 
     def _find_suspect(self, start: int, end: int, attempts_max: int) -> int | None:
         """The first of these tasks that is given out alone. If the broker counts the attempts, that is one

@@ -21,7 +21,8 @@ logger = logging.getLogger("raftlog.broker")
 _TURN_S: Final = 0.05
 """A leader gets the permits of this time at once, and one at least."""
 _VALID_MS: Final = 100
-"""Permits that are not used by then are lost: saved up, they would begin many tasks at once."""
+"""Permits that are not used by then, nor within the time of one task, are lost: saved up, they would begin
+many tasks at once."""
 _ASK_S: Final = 2.0
 _PAUSE_S: Final = 0.2
 
@@ -87,6 +88,6 @@ class Permits:
             logger.debug("queue %s waits for permits: %s", self._group, error)
             answer = TaskPermitsResponse(0, int(_PAUSE_S * 1000))
         await asyncio.sleep(answer.wait_ms / 1000)
-        self._count, self._until_ms = answer.count, self._host.now_ms() + _VALID_MS
+        self._count, self._until_ms = answer.count, self._host.now_ms() + max(_VALID_MS, int(1000 / rate))
         self._asking = None
         self._arrived()

@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.net.rpc import WireError
-from raftlog.net.rpc_queues import TakeTasksRequest
+from raftlog.net.rpc_queues import UNBEGUN_MS, TakeTasksRequest
 from raftlog.net.server import Reply, ServerConnection
 from raftlog.record.runs import Runs
 
@@ -62,6 +62,7 @@ class Session:
         "given_ms",
         "is_watched",
         "lost",
+        "patience_ms",
         "poll",
         "reports",
         "rights",
@@ -88,6 +89,8 @@ class Session:
         """Partition -> tasks that it has got and not begun, and some that it has given back since."""
         self.given_ms = 0
         """When it last got tasks."""
+        self.patience_ms = UNBEGUN_MS
+        """So long after that it may begin them."""
         self.is_watched = False
 
     @property

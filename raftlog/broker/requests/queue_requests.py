@@ -67,6 +67,7 @@ from raftlog.record.runs import OFFSET_MAX, Runs
 from raftlog.record.task_records import RESULTS_ENDING
 from raftlog.security.reserve import is_reserved
 from raftlog.state.command import needs_upgrade
+from raftlog.state.partition import KeepProducers
 from raftlog.state.queues import QUEUES_MAX, Command, DeleteQueue, OpenQueue, QueueState, SettleWithResults
 from raftlog.state.transactions import Identity
 
@@ -188,6 +189,9 @@ class QueueRequests:
         reply.ok(clock.grant(request.rate, request.wanted, self._broker.now_ms()))
 
     def _find_task(self, request: FindTaskRequest, payload: memoryview, reply: Reply) -> None:
+        upgrade = needs_upgrade(KeepProducers(()), self._broker.feature_level)
+        if upgrade is not None:
+            raise upgrade
         replica = self._broker.replicas.partition(request.topic_id, request.partition)
         staged = replica.check_leading()
         found = own_ids.find_task(replica.machine, request.digest)
@@ -204,10 +208,8 @@ class QueueRequests:
         self._check(request.topic_id, request.group_id, request.worker)
         rows = request.partitions
         _check_once(rows)
-        if any(row.results for row in rows):
-            self._check_results(request, reply)
         answers = [SettledPartition()] * len(rows)
-        left = len(rows)
+        left, rights = len(rows), self._rights(reply)
 
         def answered(position: int, refused: Any, error: RaftlogError | None) -> None:
             nonlocal left
@@ -222,11 +224,13 @@ class QueueRequests:
             reply.ok(SettleTasksResponse([]))
         for position, row in enumerate(rows):
             try:
+                if row.results:
+                    self._check_results(request, rights)
                 self._settle_partition(request, row, partial(answered, position))
             except RaftlogError as error:
                 answered(position, None, error)
 
-    def _check_results(self, request: SettleTasksRequest, reply: Reply) -> None:
+    def _check_results(self, request: SettleTasksRequest, rights: QueueRights) -> None:
         upgrade = needs_upgrade(SettleWithResults(request.group_id, ()), self._broker.feature_level)
         if upgrade is not None:
             raise upgrade
@@ -234,7 +238,7 @@ class QueueRequests:
             raise ConfigError("a transaction writes the results of its tasks itself")
         topic = self._broker.image.topic_by_id(request.topic_id)
         assert topic is not None, "it was checked"
-        self._rights(reply).check_write(name_with_ending(topic.name, RESULTS_ENDING))
+        rights.check_write(name_with_ending(topic.name, RESULTS_ENDING))
 
     def _settle_partition(self, request: SettleTasksRequest, row: SettledTasks, answered: Done) -> None:
         replica = self._broker.replicas.partition(request.topic_id, row.partition)

@@ -54,6 +54,7 @@ from raftlog.errors import (
     IncompatibleVersion,
     InvalidRecord,
     InvalidTopic,
+    NeedsUpgrade,
     PermissionDenied,
     RaftlogError,
     SerializationError,
@@ -762,7 +763,7 @@ class QueueCore:
         view = await self.open()
         if may_be_own(task_id):
             found = None
-            with suppress(IncompatibleVersion):  # such brokers have none
+            with suppress(IncompatibleVersion, NeedsUpgrade):  # such clusters have none
                 found = await find_own(self._cluster, view, task_id)
             if found is not None:
                 return found

@@ -21,6 +21,8 @@ LOOK_S: Final = 0.02
 """How often a loop that has to wait looks whether it may go on."""
 _SLOW_S: Final = 0.2
 """If it has to wait for so long, the backlog is too large."""
+_ONE_S: Final = 1.0
+"""If it has to wait for so long for a single task, the limit rises."""
 
 
 class OpenTasks:
@@ -54,6 +56,9 @@ class OpenTasks:
         backlog, since = len(tasks) - running, self._waits_since
         if since is not None and now - since >= LOOK_S / 2 and not (running and backlog):
             self.limit = 2 * max(self.limit, backlog)  # it collects them, or the pool has run dry
+        elif running == 1:  # a collector may have handed one on, and a pool of one thread is rare
+            if since is not None and now - since >= _ONE_S:
+                self.limit = 2 * max(self.limit, backlog)
         elif since is not None and now - since >= _SLOW_S:
             self.limit, self._waits_since = max(self.limit // 2, BACKLOG_MIN), now
         self.limit = max(self.limit, running)

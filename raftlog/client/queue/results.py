@@ -97,12 +97,12 @@ class ResultTopic:
         self.name: Final = name_with_ending(topic.name, RESULTS_ENDING)
         self._cluster = cluster
         self._topic = topic
-        self._partitions = 0
+        self._view: TopicView | None = None
 
     @property
     def is_known(self) -> bool:
         """Whether :meth:`create` has nothing to do."""
-        return bool(self._partitions)
+        return self._view is not None
 
     async def exists(self) -> bool:
         """Whether anybody has ever had a result."""
@@ -110,7 +110,7 @@ class ResultTopic:
 
     async def create(self) -> None:
         """Make sure that there is such a topic."""
-        if self._partitions:
+        if self.is_known:
             return
         if not await exists(self._cluster, self.name):
             config = {
@@ -121,16 +121,23 @@ class ResultTopic:
             count = len(self._topic.partitions)
             replicas = await replicas_as(self._cluster, [self._topic.name])
             await Admin(self._cluster).create_topic(self.name, count, replicas, config, True, CALL_TIMEOUT_S)
-        view = await self._cluster.topic(self.name, timeout=CALL_TIMEOUT_S)
-        self._partitions = len(view.partitions)
+        self._view = await self._cluster.topic(self.name, timeout=CALL_TIMEOUT_S)
 
     def forget(self) -> None:
         """Look for the topic again: somebody has deleted it."""
-        self._partitions = 0
+        self._view = None
 
     def partition_of(self, task: TaskId) -> int:
         """Where the result of a task is."""
-        return task.partition % self._partitions
+        assert self._view is not None, "the topic was created"
+        return task.partition % len(self._view.partitions)
+
+    async def has_moved(self, task: TaskId, partition: int) -> bool:
+        """Whether the topic has got partitions, so that the result of a task is not in this one."""
+        if partition != task.partition:
+            await self._cluster.metadata([self.name], timeout=CALL_TIMEOUT_S)
+        await self.create()
+        return self.partition_of(task) != partition
 
     def output(self, task: TaskId, state: bytes, value: bytes | None, reason: str = "") -> Output:
         """The record with a result. The topic was created."""
@@ -354,6 +361,8 @@ class Results:
             while not await _within(found, pause):
                 if has_ended or await self._state_of(task) == FINISHED:
                     await reader.search(task, found)
+                    if not found.done() and await self._topic.has_moved(task, partition):
+                        return await self.get(task, has_ended=True)
                     if not found.done():
                         self._asks_first = True
                         is_old = not was_open and await reader.may_have_expired(task)

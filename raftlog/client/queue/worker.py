@@ -300,7 +300,11 @@ class Worker:
                     self._watch = self._loop.call_later(STUCK_S, self._look_for_stuck)
 
     def _reported(self, tasks: list[Task], refused: Runs | None) -> None:
-        if refused:
+        if refused is None:  # whoever leads by now has to hear of all that is here
+            for link in self._links.values():
+                link.told.discard(tasks[0].partition)
+            self.update()
+        elif refused:
             lost = [
                 task.offset for task in tasks if task.offset in refused and not (task.is_lost or task.is_over)
             ]
@@ -311,8 +315,9 @@ class Worker:
         self._doubtful.difference_update(tasks)
         if self._is_closed:
             return
-        self._reported(tasks, refused)
-        if refused is None:
+        if refused is not None:
+            self._reported(tasks, refused)
+        else:
             for task in tasks:
                 if not task.is_lost:
                     self._returns.not_begun(task, 0)

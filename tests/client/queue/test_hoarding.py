@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections import Counter
 
 import pytest
 
 from raftlog.client.queue.open_tasks import BACKLOG_MIN
+from tests.broker.broker_kit import batch
 from tests.client.queue.queue_world import TOPIC, QueueWorld, work
 
 
@@ -170,3 +172,57 @@ def test_a_program_that_collects_thousands_of_tasks_gets_them(world, enters):
 
     world.run(collect(), "ann", seconds=2.0)
     assert world.is_over()
+
+
+def test_a_program_collects_tasks_beside_one_that_runs_elsewhere(world):
+    fill(world, 300)
+    got = []
+
+    async def hold(task):
+        async with task:
+            await asyncio.sleep(3_600)
+
+    async def collect():
+        async with world.log("ann") as log, log.queue(TOPIC) as queue, asyncio.TaskGroup() as group:
+            async for task in queue:
+                got.append(task if got else group.create_task(hold(task)))
+
+    world.start("ann", collect())
+    world.until(lambda: len(got) == 300, 10)
+
+
+def test_short_tasks_are_done_once_while_leaders_change(world):
+    fill(world, 900)
+    done = []
+    for name in ("ann", "bob"):
+        start(world, name, done, seconds=0.008)
+    for number in range(1, 6):
+        world.until(lambda number=number: len(done) >= 130 * number)
+        world.hand_over((world.leader() + 1) % 3)
+    world.until(world.is_over)
+    assert Counter(Counter(done).values()) == {1: 900}
+
+
+def test_a_task_of_a_leader_that_its_worker_did_not_know_is_done_once():
+    with QueueWorld(3, partitions=3, latency=(0.0001, 0.0002)) as world:
+        done = []
+        for name in ("ann", "bob"):
+            start(world, name, done, seconds=20)
+        world.loop.run_for(2)
+        world.hand_over((world.leader() + 1) % 3)
+        world.loop.run_for(0.3)
+        world.written(world.dial(world.leader()), batch(b"once"))
+        world.loop.run_for(45)
+        assert done == [b"once"]
+
+
+def test_a_task_that_takes_long_to_reach_any_worker_begins(world):
+    done = []
+    for name in ("ann", "bob"):
+        start(world, name, done)
+    world.loop.run_for(2)
+    for name in ("ann", "bob"):
+        world.cluster.network.read_slowly(name, 200_000)
+    world.put(random.Random(1).randbytes(900_000))
+    world.until(world.is_over, 60)
+    assert len(done) == 1

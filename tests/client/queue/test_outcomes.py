@@ -11,9 +11,10 @@ import pytest
 
 from raftlog import TaskStatus
 from raftlog.broker.partitions import own_ids, result_writer
+from raftlog.broker.requests.queue_rights import QueueRights
 from raftlog.client.queue.outcomes import SMALL_RESULT_BYTES, TransactionalEnds
 from raftlog.config import BrokerConfig
-from raftlog.errors import Busy, ConfigError, TaskFailed, UnknownTask
+from raftlog.errors import Busy, ConfigError, PermissionDenied, TaskFailed, UnknownTask
 from raftlog.state.metadata import MetadataState
 from raftlog.state.partition import PartitionState
 from tests.client.queue.queue_world import TOPIC, QueueWorld
@@ -283,8 +284,8 @@ def test_an_id_is_known_with_more_partitions_and_another_key(world):
 
 def test_an_id_is_known_for_as_long_as_its_task_waits():
     with QueueWorld(1, config=BrokerConfig(producer_expiry_ms=60_000)) as world:
-        world.put(b"done", id="done")
         world.put(b"reminder", id="reminder", delay=86_400)
+        world.put(b"done", id="done")
 
         async def finish(queue):
             (await queue.take())[0].done()
@@ -293,7 +294,7 @@ def test_an_id_is_known_for_as_long_as_its_task_waits():
         world.loop.run_for(400)
         world.put(b"done again", id="done")
         world.put(b"reminder again", id="reminder")
-        assert [each.value for each in world.read(TOPIC)] == [b"done", b"reminder", b"done again"]
+        assert [each.value for each in world.read(TOPIC)] == [b"reminder", b"done", b"done again"]
 
 
 def test_no_id_pushes_out_that_of_a_task_that_waits(world, monkeypatch):
@@ -306,3 +307,52 @@ def test_no_id_pushes_out_that_of_a_task_that_waits(world, monkeypatch):
     world.put(b"x", id="id-0")
     assert on_queue(world, lambda queue: queue.cancel("id-0"))
     assert len(world.read(TOPIC)) == 5
+
+
+@pytest.mark.parametrize("own_ids_only", [True, False])
+def test_one_task_that_waits_keeps_its_id_and_no_other(monkeypatch, own_ids_only):
+    monkeypatch.setattr(PartitionState, "PRODUCERS_MAX", 6)
+    monkeypatch.setattr(own_ids, "_RESERVE", 1)
+    monkeypatch.setattr(own_ids, "_AHEAD", 3)
+    with QueueWorld(1) as world:
+        world.put(b"reminder", id="reminder", delay=86_400)
+        start_doubling(world)
+        for number in range(8):
+            world.put(b"x", id=f"id-{number}" if own_ids_only else None)
+            world.loop.run_for(6)
+        world.put(b"reminder again", id="reminder")
+        assert [each.value for each in world.read(TOPIC)] == [b"reminder", *[b"x"] * 8]
+
+
+def test_results_that_are_refused_keep_no_other_task_from_ending(monkeypatch):
+    def refuse(*_):
+        raise PermissionDenied("you may not write results")
+
+    async def use(queue):
+        await queue.create()
+        await queue.put_many([b"x"] * 8, keys=[b"%d" % each for each in range(8)])
+        tasks = []
+        while len(tasks) < 8:
+            tasks += await queue.take(8)
+        for task in tasks:
+            task.done(b"r" if task.partition == 0 else None)
+        await queue.flush()
+        return await queue.size()
+
+    monkeypatch.setattr(QueueRights, "check_write", refuse)
+    with QueueWorld(1, partitions=2) as world:
+        assert on_queue(world, use) == 0
+
+
+def test_results_are_found_in_partitions_that_were_added(world):
+    async def use():
+        async with world.log("main") as log, log.queue(TOPIC) as queue:
+            await queue.create()
+            for topic in (TOPIC, RESULTS):
+                await log.add_partitions(topic, 3, allow_key_reorder=True)
+            ids = await queue.put_many([b"x"] * 8, keys=[b"%d" % each for each in range(8)])
+            for _ in ids:
+                (await queue.take())[0].done(b"r")
+            return [await queue.result(each) for each in ids]
+
+    assert world.run(use()) == [b"r"] * 8

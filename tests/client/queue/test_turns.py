@@ -9,6 +9,7 @@ from itertools import pairwise
 import pytest
 
 from raftlog.broker.partitions import deliveries
+from raftlog.broker.partitions.key_order import KeyOrder
 from raftlog.client.queue.worker import Worker
 from raftlog.errors import ConfigError
 from tests.client.queue.queue_world import TOPIC, QueueWorld
@@ -195,3 +196,61 @@ def test_long_tasks_of_a_key_with_a_rate_run_side_by_side(world):
     put_many(world, [b"a"] * 3, keys=[b"a"] * 3)
     begun = start_workers(world, 3, seconds=60, key_rate_limit=1)
     world.until(lambda: len(begun) == 3, 4.0)
+
+
+def test_with_a_rate_alone_a_task_waits_for_no_delayed_or_running_one_of_its_key(world):
+    world.put(b"tomorrow", key=b"k", delay=86_400)
+    world.put(b"long", key=b"k")
+    begun = start_workers(world, 2, seconds=600, key_rate_limit=100)
+    world.until(lambda: len(begun) == 1)
+    world.hand_over((world.leader() + 1) % 3)
+    world.put(b"next", key=b"k")
+    world.until(lambda: len(begun) == 2)
+    assert values(begun) == [b"long", b"next"]
+
+
+def test_tasks_of_a_key_that_are_due_together_keep_its_rate(world):
+    put_many(world, [b"%d" % each for each in range(8)], keys=[b"k"] * 8, delay=3)
+    begun = start_workers(world, 3, key_rate_limit=2)
+    world.until(lambda: len(begun) == 8)
+    assert all(0.48 < later - earlier < 0.6 for (earlier, _), (later, _) in pairwise(begun))
+
+
+def test_a_priority_counts_within_a_key_that_has_a_rate(world):
+    ordered = {"order": "priority"}
+    put_many(world, [b"low"], ordered, keys=[b"k"], priority=-1)
+    put_many(world, [b"plain"], ordered)
+    put_many(world, [b"urgent"], ordered, keys=[b"k"], priority=9)
+    begun = start_workers(world, 1, seconds=1, key_rate_limit=100, **ordered)
+    world.until(lambda: len(begun) == 3)
+    assert values(begun) == [b"urgent", b"plain", b"low"]
+
+
+def test_keys_that_have_to_wait_are_not_looked_at_one_by_one(world, monkeypatch):
+    put_many(world, [b"x"] * 600, keys=[b"%d" % (each % 300) for each in range(600)])
+    looks, begin = [], KeyOrder.begin
+    monkeypatch.setattr(KeyOrder, "begin", lambda *given: looks.append(1) or begin(*given))
+
+    async def take():
+        async with world.log("ann") as log, log.queue(TOPIC, key_rate_limit=0.001) as queue:
+            tasks = await queue.take(300)
+            assert (len(tasks), await queue.take(1, timeout=1)) == (300, [])
+
+    world.run(take(), "ann")
+    assert len(looks) < 10
+
+
+def test_who_asks_now_and_then_gets_a_low_rate(world):
+    put_many(world, [b"x"] * 20)
+
+    async def poll():
+        count = 0
+        async with world.log("ann") as log, log.queue(TOPIC, rate_limit=0.1) as queue:
+            for _ in range(20):
+                for task in await queue.take(1, timeout=0.2):
+                    task.done()
+                    count += 1
+                await asyncio.sleep(3)
+        return count
+
+    assert 6 <= world.run(poll(), "ann") <= 7
