@@ -28,6 +28,23 @@ _BUSY: Final = PipelineProfile(
 _PROFILE: Final = {"pipeline": _BUSY, "values": 20, "liveness": False}
 _FAR_APART: Final = _PROFILE | {"latency": (0.005, 0.04), "values": 5, "compacted": None, "total_loss": False}
 """For bugs that need something to happen between a decision and its commit."""
+_ZOMBIES: Final = _FAR_APART | {
+    "producers": 1,
+    "queue": None,
+    "life": None,
+    "fault_count": 30,
+    "gap_seconds": (0.1, 0.5),
+    "pipeline": replace(
+        _BUSY,
+        timeout_ms=(10_000,),
+        stall=0.0,
+        feeders=1,
+        transactions=80,
+        large_values=0.0,
+        late_duplicates=False,
+    ),
+}
+"""Workers are paused often: too long for their group, and not for their transactions."""
 
 
 def _planted(name: str, module: str, old: str, new: str, profile: Mapping[str, Any] = _PROFILE) -> Mutation:
@@ -89,13 +106,13 @@ COORDINATION: Final = (
         "        for (group_id, *key), each in offsets.items():\n"
         "            self.offsets.setdefault(group_id, {})[key[0], key[1]] = each",
     ),
-    _planted(
+    Mutation(
         "offsets are fetched while a transaction is about to commit others",
         "raftlog.broker.coordinators.group_offsets",
         "if pending and (request.partitions is None or not pending.isdisjoint(keys)):",
         "if False:",
-        # a worker stalls with its offsets staged: too long for a rebalance, and not for its transaction
-        _FAR_APART | {"pipeline": replace(_BUSY, timeout_ms=(10_000,), rebalance_timeout_ms=500, stall=0.3)},
+        ("client pause",),
+        _ZOMBIES,
     ),
     _planted(
         "offsets of an aborted transaction are committed",
