@@ -56,7 +56,7 @@ MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
     "Metadata": (
         metadata_commands,
         metadata_commands.CODEC,
-        ("_Snapshot", "_SecuredSnapshot", "_ArchivedSnapshot", "_GroupedSnapshot"),
+        ("_Snapshot", "_SecuredSnapshot", "_ArchivedSnapshot", "_GroupedSnapshot", "_GapsSnapshot"),
     ),
     "Partitions": (
         partition,
