@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from typing import TYPE_CHECKING, Annotated
 
@@ -9,10 +10,10 @@ import typer
 
 from raftlog.cli.completion import complete_group, complete_topic
 from raftlog.cli.names import QuietOption, print_names
-from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json
+from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.cli.times import TIMES_HELP, check_number, parse_time, say_time
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, UnknownGroup
 
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import GroupDescription
@@ -168,6 +169,14 @@ def reset(
         list[int] | None,
         typer.Option("--partition", "-p", min=0, help="With an offset: of this partition. Repeatable."),
     ] = None,
+    create: Annotated[
+        bool | None,
+        typer.Option(
+            "--create/--no-create",
+            help="Whether to create the group if there is none. Without either, a terminal is asked, and a "
+            "script creates it with a warning.",
+        ),
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Have a group without members read a topic from elsewhere."""
@@ -175,7 +184,17 @@ def reset(
     if isinstance(target, int):
         typer.echo(f"to the first records from {say_time(target)} on", err=True)
     with connected(ctx, cluster) as log:
-        found = log.reset_offsets(group, topic, target)
+        try:
+            found = log.reset_offsets(group, topic, target, create=bool(create))
+        except UnknownGroup as error:
+            if create is not None:
+                raise
+            say(f"warning: {error.message}")
+            if _is_at_terminal():
+                typer.confirm("Create it?", abort=True, err=True)
+            else:
+                say("it is created: --create says that this is meant, and --no-create refuses")
+            found = log.reset_offsets(group, topic, target, create=True)
     if as_json:
         print_json(
             [{"topic": each.topic, "partition": each.partition, "offset": found[each]} for each in found]
@@ -185,6 +204,10 @@ def reset(
     for place, offset in sorted(found.items()):
         rows.add_row(place.topic, str(place.partition), str(offset))
     console().print(rows, markup=False)
+
+
+def _is_at_terminal() -> bool:
+    return sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def _target(text: str, topic: str, partitions: list[int] | None) -> ResetTo:

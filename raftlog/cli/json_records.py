@@ -102,7 +102,8 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
                 hint=f"did you mean {close[0]!r}?"
                 if close
                 else "a record has value, key, headers, timestamp_ms "
-                "and partition; what else there is belongs into its value, as by `jq -c '{value: tojson}'`",
+                "and partition; what else there is belongs into its value, as by `jq -c '{value: tojson}'`. "
+                "--jsonl in the place of --json takes each line as a value",
             )
         if name == "timestamp" and isinstance(value, int) and 10**9 <= value < 10**10:
             raise BadLine(

@@ -15,6 +15,7 @@ import typer
 from raftlog.cli.csv_rows import SEPARATORS, Rows
 from raftlog.cli.format import unescape
 from raftlog.cli.json_records import json_records, partitions_needed
+from raftlog.cli.json_values import json_values, warn_of_json
 from raftlog.cli.lines import (
     BadLine,
     Line,
@@ -58,7 +59,9 @@ def produce(
     key: Annotated[
         str | None,
         typer.Option(
-            "--key", "-k", help="The same key for every record; with --csv the column that has the keys."
+            "--key",
+            "-k",
+            help="The same key for every record; with --csv or --jsonl the column or field with the keys.",
         ),
     ] = None,
     partition: Annotated[
@@ -77,6 +80,9 @@ def produce(
             "and, unless --partition or --by-key says otherwise, partition. The topic is TOPIC.",
         ),
     ] = False,
+    jsonl: Annotated[
+        bool, typer.Option("--jsonl", help="Each line is a record's value, and is checked to be JSON.")
+    ] = False,
     csv: Annotated[
         bool,
         typer.Option(
@@ -86,7 +92,8 @@ def produce(
         ),
     ] = False,
     time: Annotated[
-        str | None, typer.Option("--time", metavar="COLUMN", help="With --csv: the records' times.")
+        str | None,
+        typer.Option("--time", metavar="COLUMN", help="With --csv or --jsonl: the records' times."),
     ] = None,
     separator_name: Annotated[
         str | None,
@@ -117,16 +124,20 @@ def produce(
         raise typer.BadParameter("--json has keys and headers of its own")
     if csv and (json or key_separator is not None):
         raise typer.BadParameter("--csv excludes --json and --key-separator")
-    if not csv and (time is not None or separator_name is not None):
-        raise typer.BadParameter("--time and --separator go with --csv")
+    if jsonl and (csv or json or key_separator is not None):
+        raise typer.BadParameter("--jsonl excludes --csv, --json and --key-separator")
+    if not csv and ((time is not None and not jsonl) or separator_name is not None):
+        raise typer.BadParameter("--time and --separator go with --csv, and --time with --jsonl too")
     if separator_name is not None and separator_name not in SEPARATORS:
         raise typer.BadParameter(f"--separator is one of {', '.join(SEPARATORS)}")
     if by_key and (not json or partition is not None):
         raise typer.BadParameter("--by-key goes with --json, and not with --partition")
     headers = tuple(map(parse_header, header or []))
-    fixed_key = None if key is None or csv else os.fsencode(key)  # the bytes that the shell has passed
+    fixed_key = (
+        None if key is None or csv or jsonl else os.fsencode(key)
+    )  # the bytes that the shell has passed
     separator = None if key_separator is None else unescape(key_separator)
-    source = TextLines(sys.stdin.buffer, any_end=csv or json)
+    source = TextLines(sys.stdin.buffer, any_end=csv or json or jsonl)
     names_partitions = json and partition is None and not by_key
     count = empty = 0
     with (
@@ -139,8 +150,12 @@ def produce(
         lines: Iterable[Line]
         if csv:
             lines = Rows(source, SEPARATORS.get(separator_name or ""), key, time)
+        elif jsonl:
+            lines = json_values(source, key, time)
+        elif json:
+            lines = json_records(source)
         else:
-            lines = json_records(source) if json else split_lines(source, separator)
+            lines = warn_of_json(split_lines(source, separator), key, say)
         try:
             for line in lines:
                 to = line.partition if partition is None and not by_key else partition

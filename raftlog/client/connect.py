@@ -31,6 +31,7 @@ from raftlog.names import parse_servers
 from raftlog.net.network import real_runtime
 from raftlog.net.tls import CLUSTER_NAME, trust
 from raftlog.security.credentials import Credentials, check_credentials
+from raftlog.telemetry.visible import shown_address
 
 _LOOK_S: Final = 2.0
 _lock = threading.Lock()
@@ -48,6 +49,13 @@ def start(options: StartOptions) -> Log:
     """See :func:`raftlog.start`."""
     if options.tls not in (None, "auto"):
         raise ConfigError(f"tls={options.tls!r}: there is only 'auto'")
+    servers = Environment.read().servers
+    if servers:
+        raise ConfigError(
+            f"RAFTLOG_SERVERS names a cluster at {shown_address(servers)}, and start() would start another "
+            "one on the Ray that is here",
+            hint="raftlog.connect() uses that cluster; unset the variable to start one here",
+        )
     from raftlog.actors import launch
 
     bootstrap = launch.start(options)

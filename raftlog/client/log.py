@@ -172,7 +172,8 @@ class Log(BlockingMethods):
 
         ``fn(record)`` returns the outputs for a record: None, bytes (a value; the key is the record's), an
         ``Output``, or several of these. If it raises, it is called again, up to ``retries`` times. Then the
-        record goes to a topic of dead letters, with headers ``dead.*`` that say why.
+        record goes to a topic of dead letters, with headers ``dead.*`` that say why. If it returns anything
+        else, such as a text, the worker ends at that record, and ``wait()`` raises InvalidRecord.
 
         With ``semantics="exactly-once"``, the default, a transaction commits outputs, dead letters and the
         group's positions together. So readers of committed records see each result exactly once, whichever

@@ -72,12 +72,16 @@ class Setting(NamedTuple):
     kind: str
 
 
-def topic_settings(given: Mapping[str, Any]) -> Iterator[Setting]:
-    """All settings of a topic, of which these are set explicitly."""
+def topic_settings(given: Mapping[str, Any], replicas: int = 1) -> Iterator[Setting]:
+    """All settings of a topic with so many replicas, of which these are set explicitly."""
     config = TopicConfig.model_validate(given)
     yield from _own_settings(config, _TOPIC_KINDS)
     for name, stored in TopicConfig.kafka_stored.items():
-        yield Setting(name, config.kafka_value(name), stored.default, name in given, stored.kind)
+        value, default = config.kafka_value(name), stored.default
+        if name == "min.insync.replicas":  # so many acknowledge a record
+            default = str(replicas // 2 + 1)
+            value = value if name in given else default
+        yield Setting(name, value, default, name in given, stored.kind)
 
 
 def rows_of_new_topic(config: Mapping[str, Any]) -> Iterator[Row]:
@@ -103,7 +107,7 @@ def _broker_settings(session: Session) -> Iterator[Setting]:
         ("log.roll.ms", topic.segment_ms, "long"),
         ("log.segment.bytes", topic.segment_bytes, "int"),
         ("message.max.bytes", topic.max_message_bytes, "int"),
-        ("min.insync.replicas", topic.kafka_value("min.insync.replicas"), "int"),
+        ("min.insync.replicas", min(3, len(session.leaders.kafka_addresses)) // 2 + 1, "int"),
     ):
         yield Setting(name, _text(value), _text(value), False, kind)
 
@@ -156,7 +160,9 @@ def _find_settings(session: Session, resource: Any) -> tuple[Iterable[Setting], 
     _check_permission(session, Operation.DESCRIBE_CONFIGS, resource)
     if kind == TOPIC:
         validate_topic_name(name)
-        return topic_settings(session.image.topic(name).config), _OF_TOPIC
+        topic = session.image.topic(name)
+        replicas = min(len(each.replicas) for each in topic.partitions)
+        return topic_settings(topic.config, replicas), _OF_TOPIC
     if kind == GROUP:
         _check_group(name)
         given = session.image.group_settings.get(name, {})

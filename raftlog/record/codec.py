@@ -93,7 +93,10 @@ def check_timestamp(timestamp_ms: int) -> None:
     """Raise InvalidRecord unless it is an int of 64 bits. Any is valid, because programs copy records that
     other clients have written, with microseconds for example."""
     if type(timestamp_ms) is not int or not TIMESTAMP_MS_MIN <= timestamp_ms <= TIMESTAMP_MS_MAX:
-        raise InvalidRecord(f"timestamp {timestamp_ms!r} ms is not an int of 64 bits")
+        message = f"timestamp {timestamp_ms!r} ms is not an int of 64 bits"
+        if isinstance(timestamp_ms, float) and 1e9 <= timestamp_ms < 1e10:
+            raise InvalidRecord(message, hint="these look like seconds: pass int(time.time() * 1000)")
+        raise InvalidRecord(message)
 
 
 class BatchBuilder:

@@ -13,7 +13,7 @@ from raftlog import aio
 from raftlog.client import connect
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.errors import NotRunning
+from raftlog.errors import ConfigError, NotRunning
 
 
 class FakeLaunch:
@@ -80,3 +80,12 @@ def test_settings_of_brokers_are_passed_on(launch: FakeLaunch) -> None:
     config = {"metrics_interval_ms": 1}
     asyncio.run(aio.start(config=config))
     assert launch.started_with.config == config
+
+
+def test_no_cluster_is_started_beside_the_one_that_the_environment_names(
+    launch: FakeLaunch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTLOG_SERVERS", "127.0.0.1:1")
+    with pytest.raises(ConfigError, match=r"RAFTLOG_SERVERS .*raftlog\.connect"):
+        raftlog.start("other")
+    assert launch.started_with.name == "default"

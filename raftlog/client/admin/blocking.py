@@ -62,7 +62,9 @@ class BlockingMethods(ABC):
             partitions: how many. Records are ordered within a partition.
             replication_factor: replicas of each partition; "auto": 3, or one per broker if there are fewer.
             config: see :class:`raftlog.config.TopicConfig`.
-            exist_ok: do nothing if there is a topic of that name, whatever its settings.
+            exist_ok: do nothing if there is a topic of that name, whatever its settings. A warning is logged
+                if it has other ``config``, or other numbers of partitions or replicas than are asked for here
+                in the place of the defaults.
             timeout: seconds.
 
         Raises:
@@ -271,26 +273,34 @@ class BlockingMethods(ABC):
         self._call(self._admin().commit_offsets(group, offsets, timeout))
 
     def reset_offsets(
-        self, group: str, topic: str, to: ResetTo, timeout: float = CALL_TIMEOUT_S
+        self,
+        group: str,
+        topic: str,
+        to: ResetTo,
+        timeout: float = CALL_TIMEOUT_S,
+        *,
+        create: bool | None = None,
     ) -> dict[TopicPartition, int]:
         """Let a group without members read a topic from other offsets.
 
         Args:
-            group: need not exist yet.
+            group: its name.
             topic: all of its partitions, unless ``to`` names some.
             to: "earliest", "latest", a time (an aware datetime, or milliseconds since the epoch: the first
                 record of that time or later), or offsets: {(topic, partition): offset}.
             timeout: seconds.
+            create: whether to create the group if there is none. None: do so, and log a warning.
 
         Returns:
             The new offsets.
 
         Raises:
+            UnknownGroup: there is none, and ``create`` is False.
             GroupNotEmpty: the group has members; close its consumers first.
             OffsetOutOfRange: a partition has no such offset. Nothing was changed.
             UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
         """
-        return self._call(self._admin().reset_offsets(group, topic, to, timeout))
+        return self._call(self._admin().reset_offsets(group, topic, to, timeout, create=create))
 
     def describe_queues(self, topic: str | None = None) -> list[QueueDescription]:
         """Ask the brokers for all queues, by topic and group.

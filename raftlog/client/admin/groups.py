@@ -4,6 +4,9 @@ it is asynchronous and runs on the cluster client's loop."""
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import difflib
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -39,7 +42,14 @@ from raftlog.client.consumer.offsets import (
     row_of,
     to_ms,
 )
-from raftlog.errors import ConfigError, OffsetOutOfRange, RaftlogError, UnknownGroup, UnstableOffsets
+from raftlog.errors import (
+    ConfigError,
+    OffsetOutOfRange,
+    PermissionDenied,
+    RaftlogError,
+    UnknownGroup,
+    UnstableOffsets,
+)
 from raftlog.names import validate_topic_name
 from raftlog.net.rpc import (
     LEAVE_EPOCH,
@@ -58,6 +68,11 @@ from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.gap import offsets_between
 from raftlog.record.types import TopicPartition
+
+log = logging.getLogger("raftlog.client")
+
+SIMILAR_TIMEOUT_S = 2.0
+"""How long the names of all groups may take, where they only improve a message."""
 
 R = TypeVar("R", bound=msgspec.Struct)
 ResetTo: TypeAlias = Literal["earliest", "latest"] | datetime | int | Mapping[PartitionName, Offset]
@@ -232,30 +247,61 @@ class GroupMethods(ClusterMethods):
         )
 
     async def reset_offsets(
-        self, group: str, topic: str, to: ResetTo, timeout: float = CALL_TIMEOUT_S
+        self,
+        group: str,
+        topic: str,
+        to: ResetTo,
+        timeout: float = CALL_TIMEOUT_S,
+        *,
+        create: bool | None = None,
     ) -> dict[TopicPartition, int]:
         """Let a group without members read a topic from other offsets.
 
         Args:
-            group: need not exist yet.
+            group: its name.
             topic: all of its partitions, unless ``to`` names some.
             to: "earliest", "latest", a time (an aware datetime, or milliseconds since the epoch: the first
                 record of that time or later), or offsets: {(topic, partition): offset}.
             timeout: seconds.
+            create: whether to create the group if there is none. None: do so, and log a warning.
 
         Returns:
             The new offsets.
 
         Raises:
+            UnknownGroup: there is none, and ``create`` is False.
             GroupNotEmpty: the group has members; close its consumers first.
             OffsetOutOfRange: a partition has no such offset. Nothing was changed.
             UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
         """
         check_timeout(timeout)
         offsets = await self._targets(topic, to)
+        if not create and await self._is_missing(group, timeout):
+            missing = f"there is no group {group!r}{await self._similar(group)}"
+            if create is not None:
+                raise UnknownGroup(missing)
+            log.warning("%s: it is created; create=True says that this is meant", missing)
         named: dict[PartitionName, Offset] = dict(offsets.items())
         await self.commit_offsets(group, named, timeout)
         return {name: offset if isinstance(offset, int) else offset[0] for name, offset in offsets.items()}
+
+    async def _is_missing(self, group: str, timeout: float) -> bool:
+        """Whether there is no such group. False if the user may not know."""
+        try:
+            answer = await self._call(
+                group, lambda topic, index: DescribeGroupsRequest(topic, index, [group]), timeout=timeout
+            )
+        except PermissionDenied:
+            return False
+        return not answer.groups
+
+    async def _similar(self, group: str) -> str:
+        """A remark that names the group which may have been meant, if one is found at once."""
+        with contextlib.suppress(RaftlogError, TimeoutError):
+            async with asyncio.timeout(SIMILAR_TIMEOUT_S):
+                for name in difflib.get_close_matches(group, await self.groups(), n=1):
+                    return f" (did you mean {name!r}?)"
+        return ""
 
     async def _targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
         """Return the offsets to which :meth:`reset_offsets` would set a group, and change nothing."""

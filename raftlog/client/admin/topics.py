@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
@@ -67,6 +68,8 @@ STATUS_TIMEOUT_S: Final = 2.0
 STATUS_TIMEOUT_PER_PARTITION_S: Final = 0.001
 """So much longer for each partition that it may have to describe: a busy broker needs some of that."""
 AUTO_REPLICATION: Final = 0
+log = logging.getLogger("raftlog.client")
+
 R = TypeVar("R", bound=msgspec.Struct)
 Before: TypeAlias = Literal["latest"] | datetime | int | Mapping[PartitionName, int]
 
@@ -90,7 +93,9 @@ class TopicMethods(ClusterMethods):
             partitions: how many. Records are ordered within a partition.
             replication_factor: replicas of each partition; "auto": 3, or one per broker if there are fewer.
             config: see :class:`raftlog.config.TopicConfig`.
-            exist_ok: do nothing if there is a topic of that name, whatever its settings.
+            exist_ok: do nothing if there is a topic of that name, whatever its settings. A warning is logged
+                if it has other ``config``, or other numbers of partitions or replicas than are asked for here
+                in the place of the defaults.
             timeout: seconds.
 
         Raises:
@@ -117,6 +122,8 @@ class TopicMethods(ClusterMethods):
             answer = await self._change_topic(
                 msgspec.structs.replace(request, exist_ok=True), timeout, doubts
             )
+        if exist_ok and not answer.created:
+            self._warn_of_differences(request, answer.topic)
         try:
             async with asyncio.timeout_at(deadline):
                 with contextlib.suppress(PermissionDenied):  # the user may create the topic, and not see it
@@ -126,6 +133,29 @@ class TopicMethods(ClusterMethods):
             raise RequestTimeout(
                 f"topic {name!r} was created, but not all of its partitions had a leader within {timeout:g} s"
             ) from error
+
+    def _warn_of_differences(self, asked: CreateTopicRequest, found: TopicRow) -> None:
+        """Tell the user if the topic that was there already is not the one that was asked for."""
+        if not found.partitions:  # the user may not see it
+            return
+        from raftlog.config import TopicConfig
+
+        partitions, replicas = len(found.partitions), min(len(each.replicas) for each in found.partitions)
+        differences = []
+        if asked.partitions not in (1, partitions):
+            differences.append(f"partitions={partitions}, not {asked.partitions}")
+        if asked.replication_factor not in (AUTO_REPLICATION, replicas):
+            differences.append(f"replication_factor={replicas}, not {asked.replication_factor}")
+        if asked.config:
+            with contextlib.suppress(ConfigError):  # it has settings of a newer release
+                present = TopicConfig.model_validate(found.config).model_dump()
+                differences += [
+                    f"{name}={present.get(name)!r}, not {value!r}"
+                    for name, value in asked.config.items()
+                    if present.get(name) != value
+                ]
+        if differences:
+            log.warning("topic %r exists already, and stays as it is: %s", asked.name, "; ".join(differences))
 
     async def _change_topic(self, request: Request[R], timeout: float, doubts: Doubts) -> R:
         """Have the metadata group's leader create or delete a topic.
@@ -471,6 +501,9 @@ class TopicMethods(ClusterMethods):
 
 class Admin(TopicMethods, OfCluster):
     """These methods for one client, and what only this package needs."""
+
+    def _warn_of_differences(self, asked: CreateTopicRequest, found: TopicRow) -> None:
+        """Users may create topics of dead letters and results beforehand, as they like them."""
 
     async def survey(self, timeout: float) -> tuple[ClusterDescription, list[TopicDescription]]:
         """Describe the cluster and all of its topics, from the answers of all brokers."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 
 from raftlog.client.processing.work import Output
@@ -36,11 +36,16 @@ Called: TypeAlias = list[Output] | BaseException
 """What the function returned for a record, or raised."""
 
 
+class WrongResult(TypeError):
+    """The function has returned what can be no output. That is a fault of the program, and not of a
+    record."""
+
+
 def outputs_of(made: Any, record: Record) -> list[Output]:
     """The outputs that a function has returned. Bytes become an output with the record's key.
 
     Raises:
-        TypeError: the function has returned something else.
+        WrongResult: the function has returned something else.
     """
     if made is None:
         return []
@@ -48,10 +53,14 @@ def outputs_of(made: Any, record: Record) -> list[Output]:
         return [made]
     if isinstance(made, bytes | bytearray | memoryview):
         return [Output(as_bytes(made, "value"), record.key)]
-    if isinstance(made, Iterable) and not isinstance(made, str):
+    if isinstance(made, Iterable) and not isinstance(made, str | Mapping):
         return [output for each in made for output in outputs_of(each, record)]
-    raise TypeError(
-        f"it returned a {type(made).__name__}: neither None, bytes, an Output nor several of these"
+    if inspect.iscoroutine(made):
+        made.close()
+        raise WrongResult("a coroutine: only raftlog.aio awaits the function")
+    raise WrongResult(
+        f"a value of type {type(made).__name__}, and not None, bytes, an Output or several of these: encode "
+        "it, as with text.encode() or json.dumps(value).encode()"
     )
 
 

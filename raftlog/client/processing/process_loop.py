@@ -237,8 +237,7 @@ class ProcessLoop:
             try:
                 for each in item.outputs:
                     topic = each.topic or sink
-                    if topic is None:
-                        raise ConfigError("an Output names no topic, and log.process has no sink")
+                    assert topic is not None, "the transformer has checked it"
                     await producer.send(
                         topic, each.value, each.key, each.headers, each.partition, each.timestamp_ms
                     )

@@ -12,8 +12,9 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.processing.dead_letters import dead_letter, text_of, topic_for
-from raftlog.client.processing.output import Called
+from raftlog.client.processing.output import Called, WrongResult
 from raftlog.client.processing.work import Output, ProcessStats, Work
+from raftlog.errors import InvalidRecord
 from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")
@@ -71,18 +72,42 @@ class Transformer:
         self, items: Sequence[Item[Any]], done: int, called: list[Called], attempts: int
     ) -> tuple[int, int]:
         """Note what came of the calls for the records behind the first ``done`` ones, of which the next has
-        failed ``attempts`` times. Returns both numbers anew."""
+        failed ``attempts`` times. Returns both numbers anew.
+
+        Raises:
+            InvalidRecord: the function has returned what can be no output.
+        """
         for each in called:
             item = items[done]
+            if isinstance(each, WrongResult):
+                raise self._wrong(item.record, str(each))
             if isinstance(each, BaseException):
                 attempts += 1
                 if attempts <= self._config.retries:
                     break
                 self.make_dead_letter(item, each, attempts)
             else:
+                self._check(item.record, each)
                 item.outputs = each
             done, attempts = done + 1, 0
         return done, attempts
+
+    def _check(self, record: Record, outputs: list[Output]) -> None:
+        """Refuse outputs that could not be sent, whatever record they were made of."""
+        for each in outputs:
+            if not each.topic and self._work.sink is None:
+                raise self._wrong(record, "an output that names no topic, and there is no sink")
+            for part, given in (("value", each.value), ("key", each.key)):
+                if given is not None and not isinstance(given, (bytes, bytearray, memoryview)):
+                    kind = type(given).__name__
+                    raise self._wrong(record, f"an Output whose {part} is of type {kind}, and not bytes")
+
+    def _wrong(self, record: Record, returned: str) -> InvalidRecord:
+        """Make the error that ends the worker."""
+        return InvalidRecord(
+            f"log.process of group {self._work.group} stops: for {record.topic}[{record.partition}] offset "
+            f"{record.offset} its function has returned {returned}"
+        )
 
     async def pause(self, attempts: int) -> None:
         """Wait before the function is called again for the same record."""

@@ -14,7 +14,14 @@ from raftlog.client.processing.dead_letters import topic_for
 from raftlog.client.processing.output import Output
 from raftlog.client.processing.process_loop import ProcessStats
 from raftlog.client.producer.transaction_manager import TransactionManager
-from raftlog.errors import ConfigError, InvalidTopic, RaftlogError, RequestTimeout, UnknownTopic
+from raftlog.errors import (
+    ConfigError,
+    InvalidRecord,
+    InvalidTopic,
+    RaftlogError,
+    RequestTimeout,
+    UnknownTopic,
+)
 from raftlog.names import validate_topic_name
 from raftlog.net.rpc import ProducePartition, ProduceRequest
 from raftlog.record.batch import BATCH_BYTES_LIMIT, Compression
@@ -223,7 +230,7 @@ def test_what_always_raises_becomes_a_dead_letter(semantics: str) -> None:
     def fails(record: Record) -> Any:
         if record.value in (b"3", b"4"):
             raise ValueError("never") if record.value == b"3" else TypeError("neither")
-        return "no bytes" if record.value == b"5" else upper(record)
+        return int("no bytes") if record.value == b"5" else upper(record)
 
     with ProcessWorld() as world:
         world.fill(30)
@@ -255,7 +262,7 @@ def test_an_output_that_cannot_be_written_is_a_dead_letter_too() -> None:
     def bad(record: Record) -> Any:
         if record.value == b"7":
             return [b"half", Output(b"x", topic="nowhere")]
-        return Output("text") if record.value == b"8" else upper(record)
+        return Output(b"x", partition=99) if record.value == b"8" else upper(record)
 
     with ProcessWorld() as world:
         world.fill(20)
@@ -267,7 +274,6 @@ def test_an_output_that_cannot_be_written_is_a_dead_letter_too() -> None:
 
 
 BAD_OUTPUTS: dict[str, dict[str, Any]] = {
-    "key": {"key": "text"},
     "topic": {"topic": 5},
     "topics": {"topic": ["x"]},
     "headers": {"headers": 5},
@@ -611,3 +617,30 @@ def test_whatever_a_function_raises_makes_a_dead_letter(error: BaseException) ->
         assert world.process(fails, retries=0).dead_letters == 1
         (letter,) = world.records(f"{TOPIC}.dead")
         assert dict(letter.headers)["dead.error"].startswith(type(error).__name__.encode())
+
+
+# -- faults of the program -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("order", ["partition", "none"])
+def test_a_wrong_result_stops_the_loop_and_costs_no_record(order: str) -> None:
+    with ProcessWorld() as world:
+        world.fill(12)
+        for made in ("text", {b"a": 1}, [b"fine", 7], Output("text"), Output(b"fine", key=7)):
+            with pytest.raises(InvalidRecord, match=r"offset 0 its function has returned .* of type"):
+                world.process(lambda _, made=made: made, order=order)
+        assert world.process(order=order).dead_letters == 0
+        assert sorted(world.read(OTHER)) == expected(12)
+
+
+def test_an_output_needs_a_topic() -> None:
+    with ProcessWorld() as world:
+        world.fill(3)
+
+        async def without_sink() -> None:
+            async with world.log() as log:
+                await log.process(TOPIC, None, GROUP, upper, until="end").wait()
+
+        with pytest.raises(InvalidRecord, match="no sink"):
+            world.run(without_sink())
+        assert world.process().records_out == 3

@@ -1,0 +1,83 @@
+"""JSON lines as the input of ``raftlog produce --jsonl``: each line is the value of a record."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from raftlog.cli.lines import BadLine, Line, parse_moment
+
+_NO_JSON: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+_ONE_A_LINE: Final = "jq -c . FILE puts each value on one line, and jq -c '.[]' FILE each item of a list"
+_ANY: Final = msgspec.json.Decoder(msgspec.Raw)
+_FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+
+
+def json_values(lines: Iterable[bytes], key: str | None, time: str | None) -> Iterator[Line]:
+    """Check that each line is JSON, and yield it as it is written. Empty lines are ignored.
+
+    Args:
+        lines: the input.
+        key: the field that has the keys: a text, a number as it is written, or null for none.
+        time: the field that has the times; see :func:`parse_moment`.
+
+    Raises:
+        BadLine: a line is no JSON, or lacks such a field.
+    """
+    for number, line in enumerate(lines, 1):
+        value = line.strip()
+        if not value:
+            continue
+        try:
+            _ANY.decode(value.decode())
+        except _NO_JSON as error:
+            raise BadLine(f"line {number} is no JSON value: {error}", hint=_ONE_A_LINE) from None
+        if key is None and time is None:
+            yield Line(None, value)
+            continue
+        try:
+            fields = _FIELDS.decode(value)
+            name, moment = (None if each is None else _text(fields, each) for each in (key, time))
+            timestamp_ms = None if time is None else parse_moment(moment or "")
+        except ValueError as error:  # msgspec's errors too
+            raise BadLine(f"line {number}: {error}") from None
+        yield Line(None if name is None else name.encode(), value, timestamp_ms=timestamp_ms)
+
+
+def _text(fields: dict[str, msgspec.Raw], name: str) -> str | None:
+    """A field as text; None for null.
+
+    Raises:
+        ValueError: it is missing, a list or an object.
+    """
+    if name not in fields:
+        raise ValueError(f"it has no field {name!r}, but {list(fields)[:10]}")
+    written = bytes(fields[name])
+    if written.startswith((b"{", b"[")):
+        raise ValueError(f"its field {name!r} is neither a text nor a number")
+    if written.startswith(b'"'):
+        return msgspec.json.decode(written, type=str)
+    return None if written == b"null" else written.decode()
+
+
+def warn_of_json(lines: Iterable[Line], key: str | None, warn: Callable[[str], None]) -> Iterator[Line]:
+    """Yield plain lines, and warn if the first one shows that its writer has meant something else."""
+    rest = iter(lines)
+    for first in rest:
+        value = (first.value or b"").strip()
+        if value in (b"[", b"{") or value.startswith(b"```"):
+            warn(f"warning: each line becomes a record, also {value[:3].decode()!r}; --jsonl takes JSON only")
+        elif key is not None and _has_field(value, key):
+            warn(f"warning: every record gets the key {key!r}; with --jsonl its field {key!r} is the key")
+        yield first
+        break
+    yield from rest
+
+
+def _has_field(value: bytes, name: str) -> bool:
+    try:
+        return name in _FIELDS.decode(value)
+    except _NO_JSON:
+        return False

@@ -1,0 +1,76 @@
+"""What a tired person gets wrong does not pass for a success."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from confluent_kafka.admin import AdminClient, ConfigResource
+from waiting import PATIENCE_S
+
+from raftlog.cli import groups
+from raftlog.errors import InvalidRecord, UnknownGroup
+
+
+def test_a_mistyped_group_is_not_reset_in_silence(run, cluster, monkeypatch, caplog):
+    log = cluster.log
+    log.create_topic("bills")
+    assert run("groups", "reset", "billing", "bills", "--to", "latest", "--create").stderr == ""
+    assert run("groups", "reset", "billing", "bills", "--to", "latest").stderr == ""
+    mistyped = ("groups", "reset", "biling", "bills", "--to", "earliest")
+    refused = run(*mistyped, "--no-create")
+    assert (refused.exit_code, "did you mean 'billing'?" in refused.stderr) == (1, True)
+    with monkeypatch.context() as patch:
+        patch.setattr(groups, "_is_at_terminal", lambda: True)
+        assert run(*mistyped, input="\n").exit_code == 1
+    with pytest.raises(UnknownGroup):
+        log.reset_offsets("biling", "bills", "earliest", create=False)
+    assert log.groups() == ["billing"]
+    assert "warning: there is no group 'biling'" in run(*mistyped).stderr
+    log.reset_offsets("mail", "bills", "earliest")
+    assert "there is no group 'mail': it is created" in caplog.text
+    assert log.groups() == ["biling", "billing", "mail"]
+
+
+def test_a_topic_that_exists_and_is_different_is_warned_of(cluster, caplog):
+    log, config = cluster.log, {"retention.ms": "60000", "cleanup_policy": "delete", "flush.messages": 5}
+    for _ in range(2):
+        log.create_topic("there", partitions=2, replication_factor=3, config=config, exist_ok=True)
+    log.create_topic("there", exist_ok=True)
+    assert "exists already" not in caplog.text
+    log.create_topic("there", 12, 1, {"retention_ms": 70_000}, exist_ok=True)
+    assert "partitions=2, not 12; replication_factor=3, not 1; retention_ms=60000, not 70000" in caplog.text
+
+
+def test_seconds_as_a_timestamp_are_called_so(cluster):
+    cluster.log.create_topic("timed")
+    with cluster.log.producer() as producer, pytest.raises(InvalidRecord, match="seconds"):
+        producer.send("timed", b"", timestamp_ms=time.time())
+
+
+def test_json_lines_have_their_keys_and_times_in_fields(run, cluster):
+    cluster.log.create_topic("rows")
+    rows = [b'{"id": %s, "at": 1700000000}' % each for each in (b"1.50", b'"\\u00e4"', b"null")]
+    text = b"\r\n  \r\n".join(rows)
+    done = run("produce", "rows", "--jsonl", "--key", "id", "--time", "at", input=text)
+    assert done.stderr == "3 records acknowledged\n"
+    with cluster.log.consumer("rows") as consumer:
+        found = [(each.key, each.value, each.timestamp_ms) for each in consumer.records(until="end")]
+    keys = (b"1.50", "ä".encode(), None)
+    assert found == [(key, row, 1_700_000_000_000) for key, row in zip(keys, rows, strict=True)]
+    assert "every record gets the key 'id'" in run("produce", "rows", "--key", "id", input=text).stderr
+    assert "warning" not in run("produce", "rows", "--key", "other", input=text).stderr
+    assert "also '['" in run("produce", "rows", input="[\n1\n]\n").stderr
+    assert "--jsonl" in run("produce", "rows", "--json", input=text).stderr
+    for wrong in (b"[", b"# note", b"```", b"{}", b"7", b'{"id": []}', b'{"id": 1} 2', b'{"id": "\xff"}'):
+        refused = run("produce", "rows", "--jsonl", "--key", "id", input=rows[0] + b"\n" + wrong)
+        assert refused.stderr.startswith("error: line 2"), wrong
+        assert "1 record was written before it" in refused.stderr
+
+
+def test_kafkas_tools_are_told_how_many_replicas_acknowledge(cluster):
+    admin = AdminClient({"bootstrap.servers": cluster.kafka_servers})
+    for replicas, majority in ((1, "1"), (3, "2")):
+        cluster.log.create_topic(f"of-{replicas}", replication_factor=replicas)
+        (asked,) = admin.describe_configs([ConfigResource("topic", f"of-{replicas}")]).values()
+        assert asked.result(PATIENCE_S)["min.insync.replicas"].value == majority
