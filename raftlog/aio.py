@@ -127,7 +127,7 @@ async def connect(
     token: str | Callable[[], str] | None = None,
     ca_file: str | Path | None = None,
 ) -> Log:
-    """As :func:`raftlog.connect`, with the same arguments, but each call returns a new Log."""
+    """As :func:`raftlog.connect`, with the same arguments."""
     bootstrap = await asyncio.to_thread(
         clusters.find_as_user, name, timeout, transport, servers, user, password, token, ca_file
     )

@@ -13,13 +13,13 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, get_args
-from weakref import WeakValueDictionary
+from weakref import WeakSet
 
 import msgspec
 
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.client.cluster.connections import Connections
-from raftlog.client.cluster.handle import process_client_id
+from raftlog.client.cluster.handle import FirstError, process_client_id
 from raftlog.client.cluster.io_thread import io_thread
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.cluster.transports import network_for, transport_of
@@ -35,11 +35,12 @@ from raftlog.telemetry.visible import shown_address
 
 _LOOK_S: Final = 2.0
 _lock = threading.Lock()
+_given: WeakSet[Log] = WeakSet()
+"""The Logs that ``start`` and ``connect`` have returned to programs in the Ray cluster."""
 _logs: dict[tuple[int, str], Log] = {}
-"""(process id, cluster's name) -> the Log that ``connect`` returns."""
-_logs_of_users: WeakValueDictionary[tuple[int, Bootstrap], Log] = WeakValueDictionary()
-"""The same for users, who have a Log each. A program may log in with another token each time, so a Log that
-nobody holds is not kept."""
+"""(process id, cluster's name) -> the Log that ``log_of`` returns."""
+_keepers: dict[tuple[int, str], Log] = {}
+"""The same key -> the Log from which ``connect`` makes others without asking Ray, until one is closed."""
 _found_on: dict[tuple[int, str], str | None] = {}
 """The same key -> the address of the Ray cluster where it was found. The process may use another one by
 now."""
@@ -71,39 +72,43 @@ def connect(
     """See :func:`raftlog.connect`; ``login`` is what follows in :func:`find_as_user`."""
     bootstrap = find_as_user(name, timeout, transport, *login)
     if bootstrap is not None:
-        return _log_of_user(bootstrap)
+        return Log(bootstrap)
     from raftlog.actors import launch
 
     name = name or Environment.read().cluster
     key = os.getpid(), name
     with _lock:
-        present, address = _logs.get(key), _found_on.get(key)
+        present, address = _keepers.get(key), _found_on.get(key)
     if (
         present is not None
         and not present.closed
         and address == launch.ray_address()
         and (transport is None or present.bootstrap.transport == transport)
-        and not _is_replaced(present)
+        and not _is_outdated(present)
     ):
-        return present
-    log = _found(find(name, timeout, transport))
+        log = _give(present)
+    else:
+        log = _found(find(name, timeout, transport))
     if log.bootstrap.transport == "auto":
         client = log._connected()
         client.io.call(settle(client.cluster, timeout))
     return log
 
 
-def _is_replaced(log: Log) -> bool:
-    """Whether another cluster has been founded under the name of this one. Ray is asked only if the Log has
-    no connection."""
+def _is_outdated(keeper: Log) -> bool:
+    """Whether the cluster is elsewhere now, or another one has been founded under its name. Ray is asked only
+    if this process has no connection to it."""
     from raftlog.actors import launch
 
-    if log._has_connections():
+    with _lock:
+        logs = [keeper, *(each for each in _given if each._keeper is keeper)]
+    if any(each._has_connections() for each in logs):
         return False
     try:
-        return launch.find(log.bootstrap.name, _LOOK_S).cluster_id != log.cluster_id
+        found = launch.find(keeper.name, _LOOK_S)
     except NotRunning:  # then its handles wait for it
         return False
+    return (found.cluster_id, found.addresses) != (keeper.cluster_id, keeper.bootstrap.addresses)
 
 
 def find_as_user(
@@ -192,16 +197,6 @@ async def reach(bootstrap: Bootstrap, timeout: float) -> str:
         await connections.close()
 
 
-def _log_of_user(bootstrap: Bootstrap) -> Log:
-    """This process's Log of that cluster and user."""
-    key = os.getpid(), bootstrap
-    with _lock:
-        present = _logs_of_users.get(key)
-        if present is None or present.closed:
-            present = _logs_of_users[key] = Log(bootstrap)
-        return present
-
-
 async def settle(cluster: ClusterClient, timeout: float) -> None:
     """Connect to any broker, which decides between streams and actors if the transport is "auto".
 
@@ -234,23 +229,39 @@ def shutdown(name: str = "default", force: bool = False) -> None:
 
     launch.stop(name, force, (process_client_id(),))
     with _lock:
-        present = _logs.pop((os.getpid(), name), None)
-    if present is not None:
-        present.close()
+        key = os.getpid(), name
+        logs = [each for each in _given if each.name == name]
+        logs += filter(None, (_logs.pop(key, None), _keepers.pop(key, None)))
+    first = FirstError()
+    for log in logs:
+        with first:
+            log.close()
+    first.reraise()
 
 
 def _found(bootstrap: Bootstrap) -> Log:
-    """This process's Log of a cluster that was just found on the present Ray cluster."""
+    """A new Log of a cluster that was just found on the present Ray cluster."""
     from raftlog.actors import launch
 
-    log, address = log_of(bootstrap), launch.ray_address()
+    key, address = (os.getpid(), bootstrap.name), launch.ray_address()
     with _lock:
-        _found_on[os.getpid(), bootstrap.name] = address
+        keeper = _keepers.get(key)
+        if keeper is None or keeper.closed or keeper.bootstrap != bootstrap:
+            keeper = _keepers[key] = Log(bootstrap)
+        _found_on[key] = address
+    return _give(keeper)
+
+
+def _give(keeper: Log) -> Log:
+    """A new Log for the caller alone, which ``shutdown`` closes too."""
+    log = keeper._another()
+    with _lock:
+        _given.add(log)
     return log
 
 
 def log_of(bootstrap: Bootstrap) -> Log:
-    """This process's Log of that cluster."""
+    """The Log of that cluster which raftlog's own tasks share in this process."""
     key = os.getpid(), bootstrap.name
     with _lock:
         present = _logs.get(key)

@@ -77,6 +77,8 @@ class Log(BlockingMethods):
         self._clients: dict[int, ProcessClient] = {}
         """Process id -> its client, made at the first use. No lock guards it: a signal handler may use this
         Log while the thread that it interrupted is here."""
+        self._keeper: Log | None = None
+        """Gets this Log's connections if it is dropped without being closed; see :meth:`_another`."""
 
     @property
     def name(self) -> str:
@@ -445,7 +447,7 @@ class Log(BlockingMethods):
 
     def close(self) -> None:
         """Flush and close this process's producers of this Log, close its consumers, and then the
-        connections. Closing twice does nothing.
+        connections. Closing twice does nothing. Other Logs of the cluster go on.
 
         Raises:
             DeliveryFailed: a producer could not deliver all records. The others are flushed all the same.
@@ -453,9 +455,14 @@ class Log(BlockingMethods):
         self._closed = True
         pid = os.getpid()
         client = self._clients.get(pid)
-        if client is not None:
-            client.close()
-            self._clients.pop(pid, None)  # last, so that an interrupted caller can close again
+        try:
+            if client is not None:
+                client.close()
+                self._clients.pop(pid, None)  # last, so that an interrupted caller can close again
+        finally:
+            keeper, self._keeper = self._keeper, None
+            if keeper is not None:
+                keeper.close()  # only connections that no Log has
 
     def __enter__(self) -> Self:
         return self
@@ -467,9 +474,24 @@ class Log(BlockingMethods):
             self.close()
 
     def __del__(self) -> None:
-        client = getattr(self, "_clients", {}).get(os.getpid())
-        if client is not None:
+        pid = os.getpid()
+        client = getattr(self, "_clients", {}).pop(pid, None)
+        if client is None:
+            return
+        keeper = self._keeper
+        if keeper is None or keeper.closed or keeper._clients.setdefault(pid, client) is not client:
             client.close_soon()
+
+    def _another(self) -> Log:
+        """Make a Log that shares nothing with others. It takes over the connections of one that was dropped,
+        so that tasks which each call ``connect`` and close nothing connect once. This Log only keeps them
+        meanwhile, and is not used itself."""
+        log, pid = Log(self._bootstrap), os.getpid()
+        log._keeper = self
+        client = self._clients.pop(pid, None)
+        if client is not None:
+            log._clients[pid] = client
+        return log
 
     def _connected(self) -> ProcessClient:
         if self._closed:

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from waiting import PATIENCE_S
 
 import raftlog
 import raftlog.actors
@@ -14,6 +15,7 @@ from raftlog.client import connect
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import ConfigError, NotRunning
+from raftlog.testing import LocalCluster
 
 
 class FakeLaunch:
@@ -42,15 +44,28 @@ def launch(monkeypatch: pytest.MonkeyPatch) -> FakeLaunch:
     """In the place of ``raftlog.actors.launch``."""
     fake = FakeLaunch()
     monkeypatch.setattr(raftlog.actors, "launch", fake, raising=False)
-    monkeypatch.setattr(connect, "_logs", {})
+    monkeypatch.setattr(connect, "_keepers", {})
     return fake
 
 
-def test_the_same_log_until_it_is_closed(launch: FakeLaunch) -> None:
-    log = raftlog.start()
-    assert raftlog.connect() is log
-    log.close()
-    assert raftlog.connect() is not log
+def test_each_caller_has_a_log_of_its_own(launch: FakeLaunch, monkeypatch: pytest.MonkeyPatch) -> None:
+    with LocalCluster() as cluster:
+        monkeypatch.setattr(launch, "find", lambda *_: cluster.bootstrap)
+        monkeypatch.setattr(launch, "stop", lambda *_: None, raising=False)
+        cluster.log.create_topic("orders")
+        mine = raftlog.start()
+        producer = mine.producer()
+        with raftlog.connect() as helpers:
+            left_open = helpers.producer()
+        assert (left_open.closed, helpers._has_connections()) == (True, False)
+        assert producer.send("orders", b"goes on").result(PATIENCE_S).offset == 0
+
+        client = raftlog.connect()._connected()
+        assert raftlog.connect()._connected() is client, "what is dropped leaves its connections to the next"
+        first, second = raftlog.connect(), raftlog.connect()
+        assert first._connected() is client is not second._connected()
+        raftlog.shutdown(cluster.bootstrap.name)
+        assert all(each.closed for each in (mine, producer, first, second))
 
 
 def test_on_another_ray_the_cluster_is_looked_for_again(launch: FakeLaunch) -> None:
@@ -68,7 +83,7 @@ def test_a_cluster_that_is_founded_under_the_same_name_is_found(launch: FakeLaun
     """A worker of Ray outlives clusters. It would get the Log of the first one for ever."""
     log = raftlog.connect()
     del launch.clusters["ray-a"]
-    assert raftlog.connect() is log
+    assert raftlog.connect().cluster_id == log.cluster_id
     launch.clusters["ray-a"] = "the next"
     assert raftlog.connect().cluster_id == "the next"
 

@@ -40,7 +40,7 @@ def test_a_user_writes_and_reads(cluster: LocalCluster) -> None:
     with raftlog.connect(servers=cluster.servers, user="ann", password=PASSWORD) as log:
         assert log.cluster_id == cluster.log.cluster_id
         assert log.describe_security().me.principal == "User:ann"
-        assert raftlog.connect(servers=cluster.servers, user="ann", password=PASSWORD) is log
+        raftlog.connect(servers=cluster.servers, user="ann", password=PASSWORD).close()  # another one's
         with log.producer() as producer:
             producer.send("orders", b"12")
         travelled = pickle.loads(pickle.dumps(log))
