@@ -629,8 +629,8 @@ def write_delta(
     **options: Any,
 ) -> None:
     """Run a Dataset and append its rows to a Delta table, all of them in one commit, as :func:`write_iceberg`
-    does. The offsets are the versions of the table's application transactions, which do not go back when the
-    table is restored to an earlier version. Needs Ray 2.58 or newer.
+    does. The offsets are the versions of the table's application transactions.
+    Needs Ray 2.58 or newer.
 
     Args:
         ds: the Dataset.
@@ -651,7 +651,13 @@ def write_delta(
 
 
 def write_parquet(
-    ds: Dataset, folder: str, *, commit: Commit | None = None, log: Log | None = None, **options: Any
+    ds: Dataset,
+    folder: str,
+    *,
+    create: pa.Schema | None = None,
+    commit: Commit | None = None,
+    log: Log | None = None,
+    **options: Any,
 ) -> None:
     """Run a Dataset and add its rows to a folder as Parquet files, which count from one moment on, as with
     :func:`write_iceberg`. Read those that :func:`parquet_files` lists: in the folder there may be more, which
@@ -661,16 +667,18 @@ def write_parquet(
         ds: the Dataset.
         folder: its path, which every node sees, or a URL such as ``s3://bucket/orders``. That needs the extra
             ``archive``, and credentials in each node's environment.
+        create: columns with which a folder without files begins. A column keeps its first type.
         commit, log, options: as in :func:`write_iceberg`.
 
     Raises:
         StaleOffsets, CommitInDoubt, Busy: as :func:`write_iceberg`.
+        InvalidRecord: a value does not fit the type that its column has in earlier files.
         ArchiveUnavailable, ArchiveRefused: the store does not take the files. Nothing was written.
         ConfigError, ConnectionLost, NotRunning, RequestTimeout.
     """
     from raftlog.data.tables import parquet_files as files
 
-    files.write_parquet(ds, folder, commit=commit, log=log, **options)
+    files.write_parquet(ds, folder, create=create, commit=commit, log=log, **options)
 
 
 def parquet_files(folder: str) -> list[str]:

@@ -1,7 +1,8 @@
 """Commits to Delta tables: files of rows, together with the offsets up to which they were read.
 
 The offsets are what the format has for this: the versions of application transactions, of which a commit has
-one for each partition. They stay in the table's checkpoints, but do not go back when the table is restored.
+one for each partition. They stay in the table's checkpoints. They do not go back when the table is restored,
+so if its history has that after the pipeline's last commit, those of the restored version count.
 
 A commit is the log's next file, which the store creates only if it does not exist. deltalake would try again
 with the file after that, without comparing the offsets, so it may try only once. Each commit also has a mark,
@@ -10,11 +11,13 @@ by which an attempt is found whose answer was lost.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from importlib.metadata import version
+from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from uuid import uuid4
 
 import pyarrow as pa
@@ -30,6 +33,7 @@ try:
     from deltalake import CommitProperties, DeltaTable, Schema, Transaction
     from deltalake.exceptions import (
         CommitFailedError,
+        DeltaError,
         DeltaProtocolError,
         SchemaMismatchError,
         TableNotFoundError,
@@ -52,6 +56,8 @@ T = TypeVar("T")
 
 MARK: Final = "raftlog.write"
 """In the information of a commit, what tells it from all others."""
+GROUP: Final = "raftlog.group"
+"""There, the pipeline that it brings forward."""
 
 _REFUSALS: Final = (
     DeltaProtocolError,
@@ -156,8 +162,43 @@ class DeltaLog:
 
     def positions(self, step: Step) -> Positions:
         """How far the table is with a pipeline, in the partitions of a step."""
-        table = self.find()
-        return Positions() if table is None else _positions_in(table, step)
+
+        def attempt() -> Positions:
+            table = self._find()
+            return Positions() if table is None else self._positions(table, step)
+
+        return self._ask(attempt, f"load {self}", LOAD_TIMEOUT_S)
+
+    def _positions(self, table: DeltaTable, step: Step) -> Positions:
+        stored = _positions_in(table, step)
+        at = table.version()
+        for commit in _history(table) if stored.offsets else ():
+            if commit["version"] > at:
+                continue
+            if MARK in commit and commit.get(GROUP, step.pipeline) == step.pipeline:  # earlier releases: none
+                break
+            if commit.get("operation") == "RESTORE":
+                restored = self._restored_by(commit, step)
+                stored, at = _positions_in(restored, step), restored.version()
+        return stored
+
+    def _restored_by(self, commit: Mapping[str, Any], step: Step) -> DeltaTable:
+        """The version to which a commit has restored the table."""
+        said = commit.get("operationParameters", {})
+        table = self._load()
+        try:
+            if said.get("version") not in (None, "null"):
+                table.load_as_version(int(said["version"]))
+            else:  # deltalake's milliseconds; Spark has a time without its zone
+                table.load_as_version(datetime.fromtimestamp(int(said["datetime"]) / 1000, UTC))
+        except (DeltaError, KeyError, ValueError) as error:
+            raise ConfigError(
+                f"{self} was restored in version {commit['version']}, and its log does not say how far group "
+                f"{step.pipeline!r} was then: {shown_error(error)}",
+                hint="go on with another group, and with start={(topic, partition): offset} behind the last "
+                "records that the table has; or with the same group and a table that is made anew",
+            ) from error
+        return table
 
     def append(self, written: Written, step: Step | None) -> None:
         """Add files to the table, in one commit.
@@ -190,9 +231,11 @@ class DeltaLog:
                 )
             transactions = []
             if step is not None:
-                step.check(_positions_in(table, step), str(self), in_doubt)
+                step.check(self._positions(table, step), str(self), in_doubt)
                 transactions = [Transaction(_app_id(step, place), end) for place, end in step.ends.items()]
-            properties = CommitProperties({MARK: mark}, 0, transactions)
+            properties = CommitProperties(
+                {MARK: mark, GROUP: "" if step is None else step.pipeline}, 0, transactions
+            )
             tried.append(table.version() + 1)
             try:
                 _commit(table, written, properties)
@@ -298,11 +341,25 @@ def _positions_in(table: DeltaTable, step: Step) -> Positions:
     return Positions({place: offset for place, offset in found.items() if offset is not None}, step.topics)
 
 
+def _history(table: DeltaTable) -> Iterator[dict[str, Any]]:
+    """The commits that its log still has, from the newest on. Most who ask need only the first."""
+    count, below = 1, table.version() + 1
+    while True:
+        commits = list(table.history(count))
+        for commit in commits:
+            if commit["version"] < below:
+                below = commit["version"]
+                yield commit
+        if len(commits) < count:
+            return
+        count *= 8
+
+
 def _app_id(step: Step, place: Place) -> str:
     return f"raftlog:{step.pipeline}:{place.topic_id}:{place.partition}"
 
 
 def _has_mark(table: DeltaTable, first: int, mark: str) -> bool:
     """Whether one of the commits from version ``first`` on has the mark."""
-    count = table.version() - first + 1
-    return count > 0 and any(each.get(MARK) == mark for each in table.history(count))
+    commits = takewhile(lambda each: each["version"] >= first, _history(table))
+    return any(each.get(MARK) == mark for each in commits)

@@ -74,10 +74,14 @@ class ParquetTarget:
     Args:
         folder: commits what they have written.
         pipeline: the name of the group whose rows they are.
+        first: the columns with which a folder without files begins.
         options: of ``Dataset.write_datasink``.
     """
 
-    def __init__(self, folder: ParquetFolder, pipeline: str | None, options: dict[str, Any]) -> None:
+    def __init__(
+        self, folder: ParquetFolder, pipeline: str | None, first: pa.Schema, options: dict[str, Any]
+    ) -> None:
+        self._first = first
         self._folder = folder
         self._pipeline = pipeline
         self._options = options
@@ -90,7 +94,7 @@ class ParquetTarget:
 
     def write(self, ds: ray.data.Dataset) -> Written:
         """Run a Dataset; once more if its blocks have a new column with different types."""
-        columns = extended(pa.schema([]), self._folder.columns(self._pipeline) or pa.schema([]))
+        columns = extended(pa.schema([]), self._folder.columns(self._pipeline) or self._first)
         origin = prepare_for_table(ds, columns or None)
         while True:
             sink = FilesOfTasks(self._folder.url, self._pipeline, columns, origin)
@@ -111,12 +115,17 @@ def write_parquet(
     ds: ray.data.Dataset,
     folder: str,
     *,
+    create: pa.Schema | None = None,
     commit: Commit | None = None,
     log: Log | None = None,
     **options: Any,
 ) -> None:
     """See :func:`raftlog.write_parquet`."""
-    if unknown := options.keys() & {"key", "delete", "changes", "partition_by", "branch", "create"}:
+    if unknown := options.keys() & {"key", "delete", "changes", "partition_by", "branch"}:
         raise ConfigError(f"{min(unknown)}= is for tables: write_parquet only adds files to a folder")
+    if not isinstance(create, pa.Schema | None):
+        raise ConfigError(f"{create=} must be a pyarrow.Schema: a folder is made in any case")
     pipeline = None if commit is None else commit[0]
-    write_table(ds, ParquetTarget(ParquetFolder(folder), pipeline, options), commit, log)
+    write_table(
+        ds, ParquetTarget(ParquetFolder(folder), pipeline, create or pa.schema([]), options), commit, log
+    )

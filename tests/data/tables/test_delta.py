@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -156,6 +158,30 @@ def test_a_table_that_was_made_anew(uri: str) -> None:
     DeltaTable.create(uri, pa.schema([("number", pa.int64())]), mode="overwrite")
     with pytest.raises(TransactionAborted, match="created anew"):
         DeltaLog(uri).append(files, step(0, 10))
+
+
+def test_a_table_that_is_restored_gets_its_rows_again(uri: str) -> None:
+    write(uri, 0, 10)
+    write(uri, 10, 20)
+    DeltaTable(uri).restore(1)
+    write(uri, 0, 1, "other")
+    assert position(uri) == 10
+    DeltaTable(uri).restore(2)
+    assert (position(uri), position(uri, "other")) == (20, None)
+    DeltaTable(uri).restore(4)
+    assert (position(uri), position(uri, "other")) == (10, 1), "a version that was restored itself"
+    write(uri, 10, 15)
+    DeltaTable(uri).create_checkpoint()
+    assert (position(uri), numbers(uri)) == (15, [0, *range(15)])
+
+
+def test_a_table_that_is_restored_to_a_time(uri: str) -> None:
+    write(uri, 0, 10)
+    write(uri, 10, 20)
+    for number, path in enumerate(sorted(Path(uri, "_delta_log").glob("*.json"))):
+        os.utime(path, (1000 * number, 1000 * number))
+    DeltaTable(uri).restore(datetime.fromtimestamp(1500, UTC))
+    assert (position(uri), numbers(uri)) == (10, [*range(10)])
 
 
 def test_a_table_gains_columns(uri: str) -> None:
