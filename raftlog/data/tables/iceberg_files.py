@@ -10,6 +10,7 @@ from ray.data._internal.datasource.iceberg_datasink import IcebergDatasink
 
 from raftlog.data.tables.fitting import with_columns
 from raftlog.data.tables.iceberg import AnyCatalog, IcebergTable, Written
+from raftlog.data.tables.iceberg_nulls import keep_nulls
 from raftlog.data.tables.iceberg_removal import Removal, files_with
 from raftlog.data.tables.running import TasksTarget
 from raftlog.data.tables.writing import write_table
@@ -44,6 +45,7 @@ class IcebergFiles(IcebergDatasink):
         ]
 
     def write_rows(self, rows: pa.Table, ctx: Any) -> list[Any]:
+        keep_nulls()
         return list(self.write([rows], ctx).data_files)
 
     def written(self, files: list[Any]) -> Written:

@@ -10,6 +10,7 @@ from pyiceberg.expressions import AlwaysTrue, And, GreaterThanOrEqual, LessThanO
 from pyiceberg.io.pyarrow import ArrowScan, _dataframe_to_data_files
 
 from raftlog.data.tables.changes import without
+from raftlog.data.tables.iceberg_nulls import keep_nulls
 
 if TYPE_CHECKING:
     from pyiceberg.io import FileIO
@@ -59,6 +60,7 @@ class Removal:
         def read(schema: Any) -> pa.Table:
             return ArrowScan(table.metadata, table.io, schema, AlwaysTrue()).to_table([task])
 
+        keep_nulls()
         keys = read(table.schema().select(*self._keys.column_names))
         kept = without(keys, self._keys)
         if len(kept) == len(keys):
@@ -68,6 +70,7 @@ class Removal:
 
 def files_with(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> list[DataFile]:
     """Write rows that fit a table to new files."""
+    keep_nulls()
     return list(_dataframe_to_data_files(metadata, rows, io)) if len(rows) else []
 
 

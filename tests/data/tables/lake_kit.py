@@ -12,6 +12,7 @@ from deltalake import DeltaTable
 from pyiceberg.catalog import Catalog, load_catalog
 
 import raftlog
+from raftlog.data.tables.iceberg_nulls import keep_nulls
 
 
 class Lake:
@@ -32,6 +33,7 @@ class Lake:
 
     def table(self) -> pa.Table:
         if self.kind == "iceberg":
+            keep_nulls()
             return self.catalog.load_table(self.name).scan().to_arrow()
         if self.kind == "delta":
             return DeltaTable(self.name).to_pyarrow_table()

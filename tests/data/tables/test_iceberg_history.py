@@ -8,11 +8,12 @@ from typing import Any
 
 import fastavro
 import pyarrow as pa
+import pyarrow.parquet
 import pytest
 
 from raftlog.data.tables.creation import Creation
 from raftlog.data.tables.iceberg import IcebergTable, Written
-from raftlog.data.tables.iceberg_removal import Removal
+from raftlog.data.tables.iceberg_removal import Removal, files_with
 from raftlog.data.tables.positions import Place, Step
 from raftlog.errors import ConfigError
 from tests.data.tables.iceberg_kit import (
@@ -150,6 +151,26 @@ def test_a_branch_has_its_own_rows_and_offsets(catalog: HookedCatalog, rows: int
     assert (numbers(catalog), position(catalog)) == ([*range(rows)], rows or None)
     table.manage_snapshots().set_current_snapshot(head).commit()
     assert position(catalog) == 20, "published"
+
+
+def test_null_is_not_an_empty_list(catalog: HookedCatalog) -> None:
+    item = pa.struct({"n": pa.int64()})
+    schema = pa.schema({"number": pa.int64(), "items": pa.list_(item), "by": pa.map_(pa.string(), item)})
+    rows = {
+        "number": [0, 1, 2, 3],
+        "items": [[], None, [], [{"n": 1}]],
+        "by": [[], None, [], [("a", {"n": 1})]],
+    }
+    table = table_in(catalog)
+    table.add_columns(schema)
+    loaded = table.load()
+    table.append(
+        Written(files_with(pa.table(rows, schema), loaded.metadata, loaded.io), loaded.metadata), None
+    )
+    table.append(Written([], loaded.metadata, Removal(changes([], [0]).keys)), None)
+    (task,) = table.load().scan().plan_files()
+    found = pyarrow.parquet.read_table(task.file.file_path.removeprefix("file://")).to_pydict()
+    assert found == {name: values[1:] for name, values in rows.items()}
 
 
 def test_rows_are_replaced_as_the_table_is_at_the_commit(catalog: HookedCatalog) -> None:

@@ -50,7 +50,7 @@ def die_at(fatal: int) -> None:
 
 
 def run_pipeline(log: raftlog.Log, folder: Path) -> None:
-    first = pa.schema({"value": pa.float64()})  # whole numbers on the first days
+    first = pa.schema({"value": pa.float64(), "count": pa.int64()})  # what the first batch would get wrong
     columns = ["key", "partition", "offset", "tombstone"]
     for batch in raftlog.stream(
         "week", group="week", schema="json", record_columns=columns, max_rows=220, until="end", log=log
