@@ -26,6 +26,7 @@ from pyiceberg.avro.file import MAGIC, AvroFile
 from pyiceberg.serializers import FromInputFile
 
 from raftlog.data.tables.positions import Positions
+from raftlog.ensure import ensure
 from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -226,7 +227,7 @@ def _add_to_header(io: FileIO, location: str, key: str, value: bytes) -> None:
         decoder = StreamingBinaryDecoder(file)
         magic, count = decoder.read(len(MAGIC)), decoder.read_int()
         rest = file.read(len(io.new_input(location)))
-    assert (magic, count > 0) == (MAGIC, True), "pyiceberg writes the map as one block, without its size"
+    ensure(magic == MAGIC and count > 0, "pyiceberg writes the map as a block without its size", location)
     with io.new_output(location).create(overwrite=True) as output:
         encoder = BinaryEncoder(output)
         encoder.write(magic)

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -27,6 +26,7 @@ from raftlog.data.spans import Offsets, find_spans, offsets_of_spans
 from raftlog.data.tables.positions import Place, Positions, Step
 from raftlog.errors import OffsetOutOfRange, RaftlogError, StaleOffsets
 from raftlog.record.types import TopicPartition
+from raftlog.telemetry.visible import shell_command
 
 if TYPE_CHECKING:
     import ray.data
@@ -168,11 +168,11 @@ class _Write:
                 continue
             gone = f"{self._target} lacks records {at} to {first - 1} of {name.topic}[{name.partition}]"
             if followed is None or self._table in followed.tables or starts[name] != first:
-                reset = f"raftlog groups reset {shlex.quote(self._group)} {name.topic} --to earliest"
+                reset = shell_command("raftlog groups reset", self._group, name.topic, to="earliest")
                 raise OffsetOutOfRange(
                     f"{gone}, which the topic no longer has",
                     start=first,
-                    hint=f"after `{reset}` the same group goes on without them, and no record comes twice",
+                    hint=f"after {reset} the same group goes on without them, and no record comes twice",
                 )
             logger.warning("%s, which are gone. It goes on where group %r was set", gone, self._group)
             self._begins[name], passed[self._place(name)] = first, at
