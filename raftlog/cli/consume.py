@@ -15,6 +15,7 @@ import typer
 
 from raftlog.cli.completion import complete_group
 from raftlog.cli.format import FIELDS_HELP, Formatter, as_json, template
+from raftlog.cli.interrupts import at_stake
 from raftlog.cli.selection import PLACES_HELP, Places, Selection, make_filter, parse_places
 from raftlog.cli.session import ClusterOption, connected, for_terminal, reader_gone, say, stdout
 from raftlog.cli.times import TIMES_HELP, check_number, parse_time, say_time
@@ -165,7 +166,11 @@ def _consume_in_group(
         commit(output.print(chunk))
         chunk.clear()
 
-    with log.consumer(topic, group=group, on_revoked=give_up) as consumer:
+    def loss() -> str:
+        is_behind = printed or output.last
+        return f"group {group} may get the last records again: they are not committed" if is_behind else ""
+
+    with at_stake(loss), log.consumer(topic, group=group, on_revoked=give_up) as consumer:
         read = partial(_follow, consumer) if follow else partial(_to_end, consumer, chunk)
         try:
             output.print_all(_past_unreadable(consumer, read, say) if skip_unreadable else read(), commit)

@@ -4,13 +4,14 @@
   head``).
 - 1: raftlog has refused the command or failed; stderr has one red line.
 - 2: the command line is wrong; stderr has a usage message.
-- 130: Ctrl-C; nothing is printed.
+- 130, 143: Ctrl-C, SIGTERM; stderr says what is lost, if anything is (see ``interrupts``).
 
 Tracebacks are for bugs, and are printed only with RAFTLOG_LOG_LEVEL=debug.
 """
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import os
 import sys
@@ -28,6 +29,7 @@ from raftlog.cli import (
     dead_letters,
     groups,
     health,
+    interrupts,
     produce,
     queues,
     quotas,
@@ -43,7 +45,7 @@ from raftlog.cli import (
     work,
 )
 from raftlog.cli.arguments import check_less
-from raftlog.cli.session import abandon_stdout, log_in, print_error
+from raftlog.cli.session import abandon_stdout, log_in, print_error, stdout
 from raftlog.errors import RaftlogError
 
 INTERRUPTED = 130
@@ -164,7 +166,12 @@ def _root(
 def main() -> None:
     """Run the ``raftlog`` command."""
     try:
-        app()
+        interrupts.watch()
+        try:
+            app()
+        finally:  # not only at exit, where ``interrupts`` can say nothing any more if this blocks
+            with contextlib.suppress(OSError, ValueError, AttributeError):  # it is broken, closed or None
+                stdout().flush()
     except KeyboardInterrupt:  # outside of the command: during imports, or at exit
         sys.exit(INTERRUPTED)
     except Exception as error:  # a bug: print one line, unless the user wants the traceback

@@ -14,6 +14,7 @@ import typer
 
 from raftlog.cli.csv_rows import SEPARATORS, Rows
 from raftlog.cli.format import unescape
+from raftlog.cli.interrupts import at_stake
 from raftlog.cli.json_records import json_records, partitions_needed
 from raftlog.cli.json_values import json_values, warn_of_json
 from raftlog.cli.lines import (
@@ -140,10 +141,12 @@ def produce(
     source = TextLines(sys.stdin.buffer, any_end=csv or json or jsonl)
     names_partitions = json and partition is None and not by_key
     count = empty = 0
+    is_amid_send = False
     with (
         connected(ctx, cluster, explain=False) as log,
         Progress(say, lambda: explain(log)) as progress,
         log.producer(compression=compression) as producer,
+        at_stake(lambda: _loss(producer, count, is_amid_send)),
     ):
         if names_partitions and sys.stdin.buffer.seekable():  # a file, and no pipe
             _check_partitions(log, topic, partitions_needed(sys.stdin.buffer))
@@ -168,12 +171,16 @@ def produce(
                     partition=to,
                     timestamp_ms=line.timestamp_ms,
                 )
-                progress.is_sending = False
                 count += 1
+                progress.is_sending = False
                 empty += line.value == b""
             if not count:
                 log.describe_topic(topic)  # a mistyped name is an error, also with nothing to write
             producer.flush()
+        except (KeyboardInterrupt, SystemExit):
+            is_amid_send, progress.is_sending = progress.is_sending, False
+            producer._wait_for_all(None)  # as long as ``interrupts`` lets it
+            raise
         except DeliveryFailed as error:
             written = count - int(error.details.get("count", 0))
             raise DeliveryFailed(error.message, hint=f"{written} of {count} were") from error
@@ -223,6 +230,17 @@ def _check_partitions(log: Log, topic: str, needed: int) -> None:
 def _more_partitions(topic: str, count: str) -> str:
     alter = shell_command("raftlog topics alter", topic, partitions=count)
     return f"--by-key chooses partitions by key instead, {alter} gives the topic more"
+
+
+def _loss(producer: Producer, count: int, is_amid_send: bool) -> str:
+    """Say what has become of the input of an interrupted command, which has sent ``count`` records."""
+    missing = min(producer._count_unacknowledged(), count)
+    text = f"{count - missing} record{'' if count - missing == 1 else 's'} acknowledged"
+    if missing:
+        text += f", and {missing} not, which may or may not be written"
+    if is_amid_send:
+        text += "; the next one was being sent"
+    return f"{text}; any further input is not sent"
 
 
 def _stopped(error: RaftlogError, number: int, written: int) -> RaftlogError:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftlog.cli.interrupts import at_stake
 from raftlog.cli.session import console
 from raftlog.cli.tables import Table
 from raftlog.cli.verify import broker_folders
@@ -57,7 +58,8 @@ def recover(
 
     if dry_run and yes:
         raise typer.BadParameter("--dry-run and --yes: say one of them")
-    asyncio.run(_recover(_folders(data_dir), yes))
+    with at_stake(lambda: "a recovery that was begun has to be finished: run this again" if yes else ""):
+        asyncio.run(_recover(_folders(data_dir), yes))
 
 
 def _folders(named: list[Path]) -> list[Path]:

@@ -11,10 +11,11 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, TextIO
+from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
 
 import typer
 
+from raftlog.cli.interrupts import at_stake, terminate
 from raftlog.errors import ConfigError, RaftlogError
 from raftlog.telemetry.visible import shown_address, visible
 
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
     from raftlog.client.cluster.start_options import StartOptions
     from raftlog.client.log import Log
 
-TERMINATED: Final = 143
-"""The exit code that shells give to a process that SIGTERM has ended: 128 + 15."""
 CONNECT_TIMEOUT_S = 10.0
 """How long a command waits for a cluster to answer."""
 RECALL_TIMEOUT_S: Final = 1.0
@@ -36,6 +35,11 @@ EXPLAIN_TIMEOUT_S: Final = 3.0
 """How long that check waits for brokers."""
 PIPE_WIDTH = 200
 """Width of tables in pipes and files, so that nothing is wrapped or cut off there."""
+CHANGING: Final = frozenset(
+    {"abort", "add", "alter", "create", "delete", "delete-records", "deny", "drain", "passwd", "remove"}
+    | {"reset", "restore", "retry", "revive", "set", "upgrade"}
+)
+"""The last words of the commands that change a cluster."""
 
 ClusterOption = Annotated[
     str,
@@ -100,7 +104,7 @@ def _attach() -> None:
         shown = shown_address(servers)
         raise ConfigError(f"this command works in the Ray cluster only, and not with --servers {shown}")
     _attach_quietly()
-    signal.signal(signal.SIGTERM, _terminate)  # Ray's handler prints the stacks of all threads
+    signal.signal(signal.SIGTERM, terminate)  # Ray's handler prints the stacks of all threads
 
 
 def _attach_quietly() -> None:
@@ -116,10 +120,6 @@ def _attach_late() -> None:
 
     logging.getLogger("ray._private.worker").setLevel(logging.ERROR)
     _attach_quietly()
-
-
-def _terminate(number: int, frame: object) -> NoReturn:
-    raise SystemExit(TERMINATED)
 
 
 def log_in(servers: str | None, user: str | None) -> None:
@@ -172,7 +172,6 @@ def _connect_as_before(name: str) -> Log | None:
     except RaftlogError:
         return None
     process_client.attach = _attach_late  # all brokers may move while this command runs
-    signal.signal(signal.SIGTERM, _terminate)
     return Log(bootstrap)
 
 
@@ -188,7 +187,8 @@ def _start(options: StartOptions) -> Log:
     from raftlog.client import connect as clusters
 
     _attach()
-    log = clusters.start(options)
+    with at_stake(lambda: "the cluster may be started in part; `raftlog status` tells"):
+        log = clusters.start(options)
     remembered.remember(log.bootstrap)
     return log
 
@@ -214,7 +214,8 @@ def _shutdown(name: str, force: bool) -> str | None:
     from raftlog.actors.launch import data_dir_of
 
     data_dir = data_dir_of(name)
-    raftlog.shutdown(name, force=force)
+    with at_stake(lambda: "the cluster may shut down all the same; `raftlog status` tells"):
+        raftlog.shutdown(name, force=force)
     remembered.forget(name)
     return data_dir
 
@@ -235,8 +236,10 @@ def connected(ctx: typer.Context, cluster: str, explain: bool = True) -> Iterato
     ended = threading.Event()
     if explain:
         threading.Thread(target=_explain_late, args=(log, ended), daemon=True).start()
+    doubt = "the cluster may do what it was asked all the same" if ctx.info_name in CHANGING else ""
     try:
-        yield log
+        with at_stake(lambda: doubt):
+            yield log
     finally:
         ended.set()
         log.close()

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 import typer
 
 from raftlog.cli.completion import complete_topic
+from raftlog.cli.interrupts import leave_to_command
 from raftlog.cli.session import ClusterOption, connected, print_error, stdout
 from raftlog.errors import ConfigError, RequestTimeout
 
@@ -78,6 +79,7 @@ def work(
     is 0. A second Ctrl-C ends at once, with 130. What is not done goes to other workers, and no attempt is
     counted.
     """
+    leave_to_command()
     from raftlog.client.queue.running import check_work
     from raftlog.config import QueueConfig
 

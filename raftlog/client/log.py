@@ -474,6 +474,7 @@ class Log(BlockingMethods):
             self.close()
 
     def __del__(self) -> None:
+        self._closed = True  # a keeper may be collected together with its Logs, and before them
         pid = os.getpid()
         client = getattr(self, "_clients", {}).pop(pid, None)
         if client is None:

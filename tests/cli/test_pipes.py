@@ -218,7 +218,7 @@ def test_ctrl_c_while_producing_keeps_what_was_read(cluster: LocalCluster, run: 
         process.stdin.flush()
         assert [record.value for record in consumer.poll(timeout=PATIENCE_S)] == [b"one"]
         process.send_signal(signal.SIGINT)
-        assert end(process) == (130, b"")
+        assert end(process) == (130, b"interrupted: 1 record acknowledged; any further input is not sent\n")
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
@@ -302,3 +302,41 @@ def test_a_command_that_waits_for_a_leader_says_whom_it_waits_for(
     finally:
         while away:
             cluster.restart_broker(away.pop())
+
+
+MAIN = """
+import pickle, signal, sys
+from raftlog.cli import main, session
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
+log = pickle.loads(bytes.fromhex(sys.argv.pop(1)))
+session._connect = lambda name: log
+main.main()
+"""
+
+
+@pytest.mark.slow
+def test_signals_end_commands_that_wait_for_others_and_these_say_what_is_lost() -> None:
+    """Each would wait for longer than the test does: for acknowledgements, or for its reader."""
+    with LocalCluster(brokers=3) as cluster:
+        for topic in ("stuck", "large"):
+            cluster.log.create_topic(topic)
+        with cluster.log.producer() as producer:
+            producer.send("large", bytes(1 << 20))
+        with command(cluster, "consume", "large", "--group", "g", script=MAIN) as reader:
+            assert reader.stdout.read(1) == b"\0"
+            reader.send_signal(signal.SIGINT)
+            assert end(reader)[0] == 130
+        with command(cluster, "produce", "stuck", script=MAIN) as writer:
+            writer.stdin.write(b"one\n")
+            writer.stdin.flush()
+            with cluster.log.consumer("stuck") as consumer:
+                assert consumer.poll(timeout=PATIENCE_S)
+            cluster.kill_broker(1)
+            cluster.kill_broker(2)
+            writer.stdin.write(b"two\nthree\n")
+            writer.stdin.close()
+            assert writer.stderr.readline().startswith(b"nothing was acknowledged")
+            writer.send_signal(signal.SIGTERM)
+            code, says = end(writer)
+            assert code == 143
+            assert b"interrupted: 1 record acknowledged, and 2 not" in says

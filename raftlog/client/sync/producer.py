@@ -27,6 +27,7 @@ from raftlog.config import ProducerConfig
 from raftlog.errors import (
     BufferFull,
     CommitInDoubt,
+    DeliveryFailed,
     InvalidTransaction,
     RaftlogError,
     StaleMember,
@@ -212,12 +213,29 @@ class Producer(Handle):
         self._flush(timeout)
 
     def _flush(self, timeout: float | None) -> None:
+        self._wait_for_all(timeout)
+        self._core.raise_failures()
+
+    def _wait_for_all(self, timeout: float | None) -> None:
         core = self._core
         core.accumulator.inbox.check_may_block()
         batches: list[Completion] = []
         if not block_until(partial(core.accumulator.when_flushed, batches), timeout):
             raise not_delivered(sum(batch.count for batch in batches if not batch.done), timeout)
-        core.raise_failures()
+
+    def _count_unacknowledged(self) -> int:
+        """Count the records that are under way, and the failed ones that ``flush`` would report. This counts
+        as their report."""
+
+        async def count() -> int:
+            under_way = self._core.accumulator.count_unsettled()
+            try:
+                self._core.raise_failures()
+            except DeliveryFailed as error:
+                return under_way + int(error.details.get("count", 0))
+            return under_way
+
+        return self._io.call(count())
 
     def close(self, timeout: float | None = None) -> None:
         """Flush, and drop the records that are not delivered after ``timeout`` seconds. An open transaction
