@@ -142,6 +142,9 @@ def _connect(name: str) -> Log:
             f"Password of {environment.user}", hide_input=True, err=True
         )
     if environment.servers:
+        from raftlog.client.connect import warn_of_unused_name
+
+        warn_of_unused_name(name, environment)
         return raftlog.connect(timeout=CONNECT_TIMEOUT_S)
     is_usual = not (environment.user or environment.token) and environment.transport == "streams"
     log = _connect_as_before(name) if is_usual else None

@@ -7,6 +7,7 @@ Ray and ``raftlog.actors`` are imported when one of these functions is called, b
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import threading
 from collections.abc import Callable, Hashable, Iterable
@@ -50,13 +51,7 @@ def start(options: StartOptions) -> Log:
     """See :func:`raftlog.start`."""
     if options.tls not in (None, "auto"):
         raise ConfigError(f"tls={options.tls!r}: there is only 'auto'")
-    servers = Environment.read().servers
-    if servers:
-        raise ConfigError(
-            f"RAFTLOG_SERVERS names a cluster at {shown_address(servers)}, and start() would start another "
-            "one on the Ray that is here",
-            hint="raftlog.connect() uses that cluster; unset the variable to start one here",
-        )
+    _refuse_servers("start")
     from raftlog.actors import launch
 
     bootstrap = launch.start(options)
@@ -64,6 +59,17 @@ def start(options: StartOptions) -> Log:
     if options.tls is not None:
         log.alter_security({"tls": "required"})
     return log
+
+
+def _refuse_servers(call: str) -> None:
+    """Raise ConfigError if ``connect`` would use another cluster than the one that this call works on."""
+    servers = Environment.read().servers
+    if servers:
+        raise ConfigError(
+            f"RAFTLOG_SERVERS names a cluster at {shown_address(servers)}, but {call}() works only on the "
+            "Ray that is here",
+            hint="raftlog.connect() uses that cluster; unset the variable for one that is here",
+        )
 
 
 def connect(
@@ -131,7 +137,9 @@ def find_as_user(
         raise ConfigError("timeout=None: how many seconds may it take to find the cluster?")
     environment = Environment.read()
     is_user = password is not None or ca_file is not None
-    servers = environment.servers if servers is None else servers
+    if servers is None and environment.servers:
+        servers = environment.servers
+        warn_of_unused_name(name, environment)
     if user is None and password is None and token is None:
         token = environment.token
     if token is None:
@@ -160,6 +168,16 @@ def find_as_user(
         found = Bootstrap(known, "", b"", addresses, credentials=credentials)
     cluster_id = io_thread().call(reach(found, timeout))
     return msgspec.structs.replace(found, cluster_id=cluster_id)
+
+
+def warn_of_unused_name(name: str | None, environment: Environment) -> None:
+    """Whoever names a cluster may have forgotten that RAFTLOG_SERVERS decides."""
+    if environment.servers and name not in (None, "default", environment.cluster):
+        logging.getLogger("raftlog.client").warning(
+            "cluster %r is not looked for: RAFTLOG_SERVERS names the one at %s",
+            name,
+            shown_address(environment.servers),
+        )
 
 
 def _hashable(token: Any) -> Any:
@@ -225,6 +243,7 @@ def find(name: str, timeout: float, transport: Transport | None = None) -> Boots
 
 def shutdown(name: str = "default", force: bool = False) -> None:
     """See :func:`raftlog.shutdown`."""
+    _refuse_servers("shutdown")
     from raftlog.actors import launch
 
     launch.stop(name, force, (process_client_id(),))

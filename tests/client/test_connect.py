@@ -104,3 +104,5 @@ def test_no_cluster_is_started_beside_the_one_that_the_environment_names(
     with pytest.raises(ConfigError, match=r"RAFTLOG_SERVERS .*raftlog\.connect"):
         raftlog.start("other")
     assert launch.started_with.name == "default"
+    with pytest.raises(ConfigError, match=r"RAFTLOG_SERVERS .*shutdown"):
+        raftlog.shutdown()

@@ -202,3 +202,11 @@ def test_a_user_without_permission(cluster: LocalCluster) -> None:
         assert log.topics() == []
         with pytest.raises(PermissionDenied, match="User:bob"):
             log.describe_topic("orders")
+
+
+def test_a_name_that_the_environment_overrules_is_warned_of(cluster, monkeypatch, caplog) -> None:
+    monkeypatch.setenv("RAFTLOG_SERVERS", cluster.servers)
+    raftlog.connect(user="ann", password=PASSWORD).close()
+    assert "not looked for" not in caplog.text
+    raftlog.connect("staging", user="ann", password=PASSWORD).close()
+    assert "cluster 'staging' is not looked for" in caplog.text
