@@ -150,6 +150,7 @@ def _consume_in_group(
     out, whenever the command ends."""
     chunk: list[Record] = []
     printed: dict[tuple[str, int], int] = {}
+    is_cut_off = False
 
     def commit(records: list[Record]) -> None:
         printed.update({(record.topic, record.partition): record.offset + 1 for record in records})
@@ -167,7 +168,7 @@ def _consume_in_group(
         chunk.clear()
 
     def loss() -> str:
-        is_behind = printed or output.last
+        is_behind = printed or output.last or is_cut_off
         return f"group {group} may get the last records again: they are not committed" if is_behind else ""
 
     with at_stake(loss), log.consumer(topic, group=group, on_revoked=give_up) as consumer:
@@ -175,6 +176,8 @@ def _consume_in_group(
         try:
             output.print_all(_past_unreadable(consumer, read, say) if skip_unreadable else read(), commit)
         except (KeyboardInterrupt, SystemExit):
+            is_cut_off = bool(output.last) and not output.has_written_last
+            stdout().buffer.flush()  # if that takes too long, the process ends with nothing more committed
             commit(output.last if output.has_written_last else [])
             raise
         finally:
@@ -338,7 +341,7 @@ class Output:
 
     @property
     def has_written_last(self) -> bool:
-        """Whether all of ``last`` was written, at least to the stream's buffer, which is flushed at exit."""
+        """Whether all of ``last`` was written, at least to the stream's buffer."""
         return self._bytes_written == [self._bytes]
 
     def print_all(

@@ -325,7 +325,8 @@ def test_signals_end_commands_that_wait_for_others_and_these_say_what_is_lost() 
         with command(cluster, "consume", "large", "--group", "g", script=MAIN) as reader:
             assert reader.stdout.read(1) == b"\0"
             reader.send_signal(signal.SIGINT)
-            assert end(reader)[0] == 130
+            code, says = end(reader)
+            assert (code, b"may get the last records again" in says) == (130, True)
         with command(cluster, "produce", "stuck", script=MAIN) as writer:
             writer.stdin.write(b"one\n")
             writer.stdin.flush()
@@ -340,3 +341,25 @@ def test_signals_end_commands_that_wait_for_others_and_these_say_what_is_lost() 
             code, says = end(writer)
             assert code == 143
             assert b"interrupted: 1 record acknowledged, and 2 not" in says
+
+
+@pytest.mark.slow
+def test_what_an_interrupted_member_could_not_print_is_not_committed(cluster: LocalCluster, run) -> None:
+    """The record fits into the stream's buffer, and its reader takes nothing."""
+    topic = topic_with(run, "unread", 1)
+    stalled = """
+import io, os, signal, sys, threading
+class Stalled(io.RawIOBase):
+    is_first = True
+    def writable(self): return True
+    def write(self, data):
+        if self.is_first:
+            self.is_first = False
+            os.kill(os.getpid(), signal.SIGTERM)
+        while True: threading.Event().wait(0.05)
+sys.stdout = io.TextIOWrapper(io.BufferedWriter(Stalled()))
+"""
+    with command(cluster, "consume", topic, "--group", "stalled", script=stalled + MAIN) as process:
+        code, says = end(process)
+        assert (code, b"may get the last records again" in says) == (143, True)
+    assert [each.committed for each in cluster.log.describe_group("stalled").offsets] == [None]
