@@ -221,7 +221,7 @@ def connect(
     token: str | Callable[[], str] | None = None,
     ca_file: str | Path | None = None,
 ) -> Log:
-    """Connect to a running cluster. Never starts Ray. Returns the same Log until that is closed.
+    """Connect to a running cluster. Never starts Ray. Each call returns a Log of the caller's own.
 
     With ``servers`` this works outside the Ray cluster, without Ray. There a user logs in, with a password or
     a token. Programs in the Ray cluster may do everything, unless they log in as a user too.

@@ -77,7 +77,7 @@ class Backlog:
         try:
             import raftlog
 
-            if self._log is None or not self._login:  # without a login, this returns the same one
+            if self._log is None or not self._login:  # without a login, it takes over the connections
                 self._log = raftlog.connect(self._cluster, **self._login)
             try:
                 found = self._log.describe_queue(self._queue, self._group)
