@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import secrets
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 CLUSTER = "bench"
 BROKERS = 3
 _LEVEL_S = 60.0
+_TOKEN = secrets.token_hex(32)
+"""A process remembers the token of its first Ray, which would otherwise be in a home folder that is gone."""
 
 
 @contextmanager
@@ -33,6 +36,7 @@ def own_ray() -> Iterator[None]:
         (Path(home) / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
         settings = {
             "HOME": home,
+            "RAY_AUTH_TOKEN": _TOKEN,
             "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
             "RAY_USAGE_STATS_ENABLED": "0",
             "RAY_USAGE_STATS_REPORT_URL": f"http://127.0.0.1:{free_ports(1)[0]}/",
