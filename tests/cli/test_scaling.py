@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from waiting import PATIENCE_S, until
 
 from raftlog.testing.local_cluster import LocalCluster
@@ -18,6 +19,7 @@ def ok(result: Any) -> str:
     return str(result.stdout)
 
 
+@pytest.mark.slow
 def test_a_topic_is_altered_while_it_is_written_to(run: Run, cluster: LocalCluster) -> None:
     ok(run("topics", "create", "grows", "-p", "1", "-r", "1"))
     with cluster.log.producer(linger_ms=0) as producer:

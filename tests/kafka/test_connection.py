@@ -173,6 +173,7 @@ def test_incomplete_requests_of_all_clients_have_a_limit(clients: Callable[[Loca
         assert clients(cluster).ask("api_versions", 3).api_keys
 
 
+@pytest.mark.slow
 def test_of_too_many_connections_the_one_that_is_idle_for_longest_closes(
     monkeypatch: pytest.MonkeyPatch, clients: Callable[[LocalCluster], Client]
 ) -> None:

@@ -144,6 +144,7 @@ def test_large_batches_keep_to_a_small_quota(world: World) -> None:
 
 
 @pytest.mark.parametrize("make", [NativeClient, KafkaClient])
+@pytest.mark.slow
 def test_others_are_not_slowed_down(
     world: World, make: Callable[[World], NativeClient | KafkaClient]
 ) -> None:

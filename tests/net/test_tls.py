@@ -312,6 +312,7 @@ def test_a_server_can_be_closed_at_any_moment(run, tls: ClientTls | None) -> Non
     run(main)
 
 
+@pytest.mark.slow
 def test_closed_connections_leave_nothing_for_the_search_for_cycles(run) -> None:
     def protocols() -> int:
         return sum(type(each).__name__ == "SSLProtocol" for each in gc.get_objects())

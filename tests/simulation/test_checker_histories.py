@@ -325,6 +325,7 @@ def test_circles_of_any_shape() -> None:
     assert len(components(long)[0]) == 50_000
 
 
+@pytest.mark.slow
 def test_a_hundred_thousand_operations_take_seconds() -> None:
     """With each looked up among all others it would take longer than any test may."""
     history = History(committed_only={"reader", "auditor"})

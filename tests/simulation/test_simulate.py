@@ -120,6 +120,7 @@ def test_shrinking_leaves_only_the_faults_that_it_takes(monkeypatch: pytest.Monk
     assert len(tried) <= run.SHRINK_RUNS_MAX
 
 
+@pytest.mark.slow
 def test_a_good_run_shows_its_trace_too(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

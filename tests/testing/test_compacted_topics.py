@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
 from waiting import PATIENCE_S, until
 
@@ -46,6 +47,7 @@ def _read(log: raftlog.Log, topic: str = TOPIC) -> list[raftlog.Record]:
         return list(consumer.records(until="end"))
 
 
+@pytest.mark.slow
 def test_newest_values_survive_restarts_and_reach_new_brokers(tmp_path: Path) -> None:
     with LocalCluster(brokers=3, data_dir=tmp_path) as cluster:
         log = cluster.log
@@ -64,6 +66,7 @@ def test_newest_values_survive_restarts_and_reach_new_brokers(tmp_path: Path) ->
         assert {record.key: record.value for record in _read(log)} == newest
 
 
+@pytest.mark.slow
 def test_whoever_reads_a_compacted_topic_gets_the_same() -> None:
     """Consumers, tables, ``log.process`` and Kafka clients; and the topic's description fits."""
     with LocalCluster(brokers=1, kafka=True) as cluster:

@@ -155,6 +155,7 @@ def test_what_is_written_fast_goes_to_the_archive_once(monkeypatch: pytest.Monke
     host.close()
 
 
+@pytest.mark.slow
 def test_a_cluster_at_rest_makes_a_cut_a_minute_and_writes_nothing_else() -> None:
     host = Cutting(2)
     host.produce(1)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from raftlog import aio
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.client.consumer.core import ConsumerCore
@@ -90,6 +92,7 @@ def test_the_newest_record_of_each_key_stays_on_every_replica() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_quiet_partition_is_compacted_when_a_record_is_old_enough() -> None:
     """Its only segment ends by age, on all replicas, and no record comes after."""
     host = Compacted(11, max_compaction_lag_ms=600_000, delete_retention_ms=0)

@@ -140,6 +140,7 @@ def test_by_age_in_leader_time_never_by_the_records_own() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_segment_ends_by_the_age_of_its_first_record() -> None:
     host = Host(11, topic={"segment_ms": int(10 * MINUTE_S * 1000), "retention_bytes": 1 << 30})
     for _ in range(3):

@@ -58,6 +58,7 @@ def test_more_workers_than_partitions_share_the_records(world: QueueWorld, seman
 
 
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
+@pytest.mark.slow
 def test_a_slow_record_holds_up_neither_others_nor_their_results(world: QueueWorld, semantics: str) -> None:
     """The worker has taken many at once, because those before were quick."""
     begun: list[bytes] = []

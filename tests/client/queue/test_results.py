@@ -99,6 +99,7 @@ def test_a_clock_that_was_ahead_hides_no_result(world: QueueWorld, minutes: int)
     assert world.run(ask()) == [b"%d" % each for each in range(COUNT)]
 
 
+@pytest.mark.slow
 def test_thousands_at_once(world: QueueWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     asked = count_calls(monkeypatch, Questions, "_describe_tasks")
     count = 2_000
