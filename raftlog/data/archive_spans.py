@@ -14,8 +14,13 @@ from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import CUTS
 from raftlog.archive.topics import ArchivedPartition, ArchivedTopics, clusters_in
 from raftlog.archive.volumes import ArchivedVolume, find_time_in
-from raftlog.client.consumer.assigned_partition import end_of
-from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, UNKNOWN_TERM
+from raftlog.client.extension import (
+    LOOKUP_TIMEOUT_S,
+    OFFSET_EARLIEST,
+    UNKNOWN_TERM,
+    ArchivedVolumesRequest,
+    end_of,
+)
 from raftlog.config import TopicConfig
 from raftlog.data.archived import bucket_at
 from raftlog.data.gaps import between_gaps
@@ -23,13 +28,11 @@ from raftlog.data.reading import Fetched, Sample, measure
 from raftlog.data.spans import SAMPLE_BYTES, Span, Where, resolve, sample_places, sized
 from raftlog.errors import ConfigError, CorruptBatch, DataNotFound, RaftlogError
 from raftlog.names import validate_topic_name
-from raftlog.net.rpc import OFFSET_EARLIEST, ArchivedVolumesRequest
 from raftlog.record.frame import Buffer
 
 if TYPE_CHECKING:
-    from raftlog.client.cluster.cluster_client import ClusterClient
+    from raftlog.client.extension import ClusterClient
     from raftlog.record.volume import Volume
-    from raftlog.state.image import Topic
 
 logger = logging.getLogger("raftlog.data")
 
@@ -88,7 +91,7 @@ async def find_archived(
     for name in dict.fromkeys(validate_topic_name(name) for name in topics):
         topic = found.topic(name)
         settings[name] = TopicConfig.model_validate(topic.config)
-        for some in _portions(found, topic):
+        for some in _portions([found.size(topic, index) for index in range(len(topic.partitions))]):
             partitions += await asyncio.gather(*(found.partition(topic, index, isolation) for index in some))
     resolved = await resolve(_Finder(bucket), partitions, start, end, {})
     spans: list[Span] = []
@@ -113,13 +116,13 @@ async def find_archived(
     return await asyncio.gather(*map(complete, spans))
 
 
-def _portions(found: ArchivedTopics, topic: Topic) -> Iterator[list[int]]:
-    """The partitions of a topic, as many at a time as may be in memory together."""
+def _portions(sizes: Sequence[int]) -> Iterator[list[int]]:
+    """The numbers of partitions of these sizes, as many at a time as may be in memory together."""
     some: list[int] = []
     size = 0
-    for index in range(len(topic.partitions)):
+    for index, each in enumerate(sizes):
         some.append(index)
-        size += found.size(topic, index)
+        size += each
         if len(some) >= _READ_AT_ONCE or size >= _BYTES_AT_ONCE:
             yield some
             some, size = [], 0

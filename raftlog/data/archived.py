@@ -23,8 +23,7 @@ from raftlog.archive.cuts import Place
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.topics import ArchivedPartition, ArchivedTopics
 from raftlog.archive.volumes import Aborted, ArchivedVolume, Part
-from raftlog.client.cluster.io_thread import io_thread
-from raftlog.client.cluster.retry import Backoff, retry
+from raftlog.client.extension import Backoff, io_thread, retry
 from raftlog.errors import (
     ArchiveRefused,
     ArchiveUnavailable,

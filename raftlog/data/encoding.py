@@ -12,8 +12,7 @@ from random import Random
 from time import time_ns
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
-from raftlog.client.producer.accumulator import RECORD_OVERHEAD
-from raftlog.client.producer.core import too_large
+from raftlog.client.extension import RECORD_OVERHEAD, too_large
 from raftlog.data.naming import TOMBSTONE
 from raftlog.data.typed import keys_of, values_of
 from raftlog.errors import ConfigError, InvalidRecord, UnknownPartition

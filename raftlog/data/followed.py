@@ -20,7 +20,7 @@ from weakref import WeakSet
 from raftlog.data.groups import committed_rows
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
     from raftlog.data.spans import Offsets
 
 TABLES_MAX: Final = 64

@@ -18,12 +18,12 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from raftlog.client.admin.groups import GroupAdmin
-from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, PartitionName
+from raftlog.client.extension import LOOKUP_TIMEOUT_S, PartitionName, client_of
 from raftlog.errors import UnstableOffsets
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
-    from raftlog.net.rpc import GroupOffset
+    from raftlog import Log
+    from raftlog.client.extension import GroupOffset
 
 logger = logging.getLogger("raftlog.data")
 
@@ -47,7 +47,7 @@ def committed_offsets(log: Log, group: str, places: Sequence[PartitionName]) -> 
 
 def committed_rows(log: Log, group: str, places: Sequence[PartitionName]) -> dict[PartitionName, GroupOffset]:
     """As :func:`committed_offsets`, with their metadata."""
-    client = log._connected()
+    client = client_of(log)
     groups = GroupAdmin(client.cluster)
     try:
         return client.io.call(groups.committed_rows(group, places, LOOKUP_TIMEOUT_S, PENDING_TIMEOUT_S))

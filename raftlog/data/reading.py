@@ -10,14 +10,25 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftlog.client.cluster.cluster_client import UNKNOWN_TOPIC_GRACE_S, ClusterClient
-from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.client.cluster.retry import retry
-from raftlog.client.consumer.assigned_partition import Aborted, end_of, is_hidden, unreadable
-from raftlog.client.consumer.offsets import ISOLATIONS, LOOKUP_TIMEOUT_S, UNKNOWN_TERM
+from raftlog.client.extension import (
+    ISOLATIONS,
+    LOOKUP_TIMEOUT_S,
+    UNKNOWN_TERM,
+    UNKNOWN_TOPIC_GRACE_S,
+    Aborted,
+    ClusterClient,
+    FetchPartition,
+    FetchRequest,
+    FetchResponse,
+    PartitionView,
+    client_of,
+    end_of,
+    is_hidden,
+    retry,
+    unreadable,
+)
 from raftlog.data.archived import read_archived, read_newest, read_without_brokers
 from raftlog.errors import CorruptBatch, NotLeader, RequestTimeout, UnknownReplica, UnknownTopic, from_wire
-from raftlog.net.rpc import FetchPartition, FetchRequest, FetchResponse
 from raftlog.record.arrow import np, pa
 from raftlog.record.batch import BatchHeader
 from raftlog.record.columns import SCHEMA, decode_columns
@@ -25,9 +36,9 @@ from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.types import TopicPartition
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
+    from raftlog.client.extension import RpcConnection
     from raftlog.data.spans import Span
-    from raftlog.net.connection import RpcConnection
 
 FETCH_BYTES: Final = 4 * 1024 * 1024
 FETCH_BYTES_MIN: Final = 64 * 1024
@@ -273,7 +284,7 @@ async def _partition_of(cluster: ClusterClient, span: Span) -> PartitionView:
 
 def _fetch_batches(log: Log, span: Span, isolation: str) -> Iterator[pa.RecordBatch]:
     """The records of a span, in order, from brokers."""
-    runtime = log._connected()
+    runtime = client_of(log)
     cluster, loop = runtime.cluster, runtime.io.loop
     view = runtime.io.call(_partition_of(cluster, span))
     level = ISOLATIONS[isolation]

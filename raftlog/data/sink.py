@@ -28,7 +28,6 @@ then the batches are in Ray's object store, which spills to disk.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 from collections.abc import Iterable, Iterator, Mapping
@@ -41,10 +40,16 @@ import ray.data
 from ray.data.block import BlockAccessor
 from ray.data.datasource import Datasink
 
-from raftlog.client import connect
-from raftlog.client.admin.groups import EmptyGroupCommitter, check_topics
-from raftlog.client.cluster.retry import retry
-from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, place_of
+from raftlog.client.extension import (
+    LOOKUP_TIMEOUT_S,
+    client_of,
+    connect,
+    identity_of,
+    place_of,
+    send_encoded,
+    send_offsets,
+    wait_for_markers,
+)
 from raftlog.data.encoding import ANY_PARTITION, Layout, encode, encode_table
 from raftlog.data.groups import committed_offsets, own_transactional_id, transactional_id
 from raftlog.data.lineage import origin_of
@@ -56,21 +61,16 @@ from raftlog.errors import (
     InvalidTopic,
     RaftlogError,
     StaleOffsets,
-    UnstableOffsets,
 )
 from raftlog.names import validate_topic_name
-from raftlog.net.rpc_transactions import OpenTransactionsRequest
 from raftlog.schemas.given import schema_of
 from raftlog.schemas.keys import Keys
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from raftlog.client.cluster.cluster_client import Bootstrap
-    from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
-    from raftlog.client.cluster.producer_id_pool import Identity
-    from raftlog.client.log import Log
-    from raftlog.client.sync.producer import Producer
+    from raftlog import Log, Producer
+    from raftlog.client.extension import Bootstrap, Identity, TopicView
     from raftlog.schemas.given import KeySchema, Schema
 
 logger = logging.getLogger("raftlog.data")
@@ -156,7 +156,7 @@ def write_topic(
 
 def _limits_of(log: Log, topic: str) -> tuple[int, int]:
     """The number of partitions of a topic, and the maximum size of its batches."""
-    runtime = log._connected()
+    runtime = client_of(log)
     view: TopicView = runtime.io.call(
         runtime.cluster.topic(validate_topic_name(topic), timeout=LOOKUP_TIMEOUT_S)
     )
@@ -216,11 +216,11 @@ def _send_all(
         txn = producer.transaction()
         try:
             with txn:
-                identity = producer._manager._identity
+                identity = identity_of(producer)
                 for block in _fetched(blocks):
                     _send_block(producer, layout.topic, block)
                 if commit is not None:
-                    _stage(log, producer, *commit)
+                    send_offsets(log, producer, *commit)
         except CommitInDoubt:
             txn.commit()  # the coordinator answers a repeated commit like the first one
         _wait_for_markers(log, layout.topic, identity)
@@ -245,37 +245,13 @@ def _send_block(producer: Producer, topic: str, block: pa.Table) -> None:
     for partition, records, batch in rows:
         where = None if partition == ANY_PARTITION else partition
         encoded: Any = memoryview(batch.as_buffer())  # in Ray's shared memory, without a copy
-        producer._send_encoded(topic, where, encoded, records)
-
-
-def _stage(log: Log, producer: Producer, group: str, offsets: Mapping[Any, int]) -> None:
-    runtime = log._connected()
-    runtime.io.call(check_topics(runtime.cluster, offsets, LOOKUP_TIMEOUT_S))
-    positions = {name: (offset, -1) for name, offset in offsets.items()}
-    runtime.io.call(producer._manager.send_offsets(EmptyGroupCommitter(runtime.cluster, group), positions))
+        send_encoded(producer, topic, where, encoded, records)
 
 
 def _wait_for_markers(log: Log, topic: str, identity: Identity) -> None:
     """Wait until all partitions have the commit marker, so that a caller can read what it has written."""
-    cluster = log._connected().cluster
-
-    async def ended(view: PartitionView) -> None:
-        request = OpenTransactionsRequest(view.topic_id, view.index)
-
-        async def look() -> None:
-            answer, _ = await cluster.call_leader(view, request, timeout=MARKERS_TIMEOUT_S)
-            if any((row.producer_id, row.epoch) == identity for row in answer.open):
-                raise UnstableOffsets(f"{view} does not have the commit marker yet")
-
-        deadline = asyncio.get_running_loop().time() + MARKERS_TIMEOUT_S
-        await retry(look, random=cluster.runtime.random, deadline=deadline)
-
-    async def all_ended() -> None:
-        views = (await cluster.topic(topic, timeout=MARKERS_TIMEOUT_S)).partitions
-        await asyncio.gather(*(ended(view) for view in views))
-
     try:
-        log._connected().io.call(all_ended())
+        wait_for_markers(log, topic, identity, MARKERS_TIMEOUT_S)
     except RaftlogError as error:
         logger.info(
             "the transaction on %r is committed, but not all partitions have the marker yet: %s", topic, error
@@ -338,7 +314,7 @@ class TopicDatasink(Datasink[int]):
                     continue
                 for partition, records, encoded in encode(accessor.to_arrow(), self._layout):
                     where = None if partition == ANY_PARTITION else partition
-                    producer._send_encoded(self._layout.topic, where, encoded, records)
+                    send_encoded(producer, self._layout.topic, where, encoded, records)
                     written += records
         return written
 

@@ -12,8 +12,7 @@ import ray.data
 from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
-from raftlog.client import connect
-from raftlog.client.cluster.io_thread import io_thread
+from raftlog.client.extension import client_of, connect, io_thread
 from raftlog.data.archive_spans import find_archived, spare_brokers
 from raftlog.data.reading import read_span, schema_of
 from raftlog.data.spans import Offsets, Span, Where, estimate_sizes, find_spans, offsets_of_spans, split_spans
@@ -26,8 +25,8 @@ from raftlog.record.columns import SCHEMA
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from raftlog.client.cluster.cluster_client import Bootstrap
-    from raftlog.client.log import Log
+    from raftlog import Log
+    from raftlog.client.extension import Bootstrap
     from raftlog.data.typed import OnError, TypedValues
     from raftlog.record.types import TopicPartition
     from raftlog.schemas.given import KeySchema, Schema
@@ -102,7 +101,7 @@ class TopicDatasource(Datasource):
         for each in found:
             if each.topic_id != places.topic_ids[each.topic]:
                 raise UnknownTopic(f"topic {each.topic!r} was deleted and created again since it was read")
-        runtime = log._connected()
+        runtime = client_of(log)
         spans = runtime.io.call(
             spare_brokers(runtime.cluster, [each for each in found if each.name in places])
         )
@@ -207,7 +206,7 @@ def read_topic(
         typed = None if typing is None else typing.of(None, archived, checked)
         return dataset_of(TopicDatasource(None, archived, wanted, checked, typed), options)
     log = log or connect.connect(cluster)
-    runtime = log._connected()
+    runtime = client_of(log)
     spans = find_spans(log, names, start, end, group, checked)
     spans = runtime.io.call(spare_brokers(runtime.cluster, spans))
     sized = runtime.io.call(estimate_sizes(runtime.cluster, spans, checked))

@@ -16,25 +16,32 @@ from math import ceil
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeVar
 
-from raftlog.client.cluster.cluster_client import partition_of
-from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.client.consumer.offsets import ISOLATIONS, LOOKUP_TIMEOUT_S, OffsetFinder, to_ms
+from raftlog.client.extension import (
+    ISOLATIONS,
+    LOOKUP_TIMEOUT_S,
+    OFFSET_EARLIEST,
+    OFFSET_LATEST,
+    OffsetFinder,
+    PartitionView,
+    client_of,
+    partition_of,
+    to_ms,
+)
 from raftlog.config import is_compacted
 from raftlog.data.gaps import between_gaps
 from raftlog.data.groups import committed_offsets
 from raftlog.data.reading import TABLE_BYTES, Sample, fetch, measure
 from raftlog.errors import ConfigError, OffsetOutOfRange
 from raftlog.names import validate_topic_name
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.frame import Buffer
 from raftlog.record.gap import GAP_OFFSETS, offsets_between
 from raftlog.record.types import TopicPartition
 from raftlog.record.volume import Volume
 
 if TYPE_CHECKING:
+    from raftlog import Log
     from raftlog.archive.topics import NewestRecords
-    from raftlog.client.cluster.cluster_client import ClusterClient
-    from raftlog.client.log import Log
+    from raftlog.client.extension import ClusterClient
 
 Where: TypeAlias = Literal["earliest", "latest"] | int | datetime | Mapping[Any, int]
 """A position in every partition: its start or end, an offset, a time, or an offset for each (topic,
@@ -178,7 +185,7 @@ def find_spans(
     Raises:
         As :func:`resolve`.
     """
-    runtime = log._connected()
+    runtime = client_of(log)
     cluster = runtime.cluster
     views = runtime.io.call(_partitions_of(cluster, topics))
     names = [TopicPartition(view.topic, view.index) for view in views]

@@ -22,8 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import ray.data
 
-from raftlog.client import connect
-from raftlog.client.consumer.offsets import ISOLATIONS, LOOKUP_TIMEOUT_S
+from raftlog.client.extension import ISOLATIONS, LOOKUP_TIMEOUT_S, client_of, connect
 from raftlog.data.archive_spans import spare_brokers
 from raftlog.data.followed import Followed, OpenBatch, followed_by, nearest_ahead
 from raftlog.data.reading import wait_for_records
@@ -35,7 +34,7 @@ from raftlog.data.value_types import Typing, typing_of
 from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
     from raftlog.data.typed import OnError
     from raftlog.schemas.given import KeySchema, Schema
 
@@ -65,7 +64,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         typing: Typing | None = None,
     ) -> None:
         self._log = log
-        self._runtime = log._connected()
+        self._runtime = client_of(log)
         self._topics = list(topics)
         self._group = group
         self._columns = columns

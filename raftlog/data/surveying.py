@@ -7,15 +7,15 @@ from collections.abc import Mapping, Sequence
 from math import ceil
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from raftlog.client import connect
+from raftlog.client.extension import connect
 from raftlog.data.reading import read_span
 from raftlog.data.spans import Span, split_spans
 from raftlog.schemas.framing import without_ids
 from raftlog.schemas.shapes import Objects
 
 if TYPE_CHECKING:
-    from raftlog.client.cluster.cluster_client import Bootstrap
-    from raftlog.client.log import Log
+    from raftlog import Log
+    from raftlog.client.extension import Bootstrap
 
 Seen: TypeAlias = Mapping[str, Objects]
 """What "value" and "key" have been, as far as they have no schema."""

@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from raftlog.client import connect
-from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter, topic_for
+from raftlog.client.extension import DeadLetterTopics, client_of, connect, dead_letter, topic_for
 from raftlog.data.naming import ERROR
 from raftlog.data.sink import all_or_nothing, write_topic
 from raftlog.data.source import Isolation, TopicDatasource, dataset_of
@@ -24,7 +23,7 @@ from raftlog.record.types import Record
 from raftlog.schemas.json_rows import Unfit
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
     from raftlog.data.spans import Span
 
 _COLUMNS: Final = ("key", "value", "headers", "timestamp")
@@ -56,7 +55,7 @@ def write_dead_letters(
         with all_or_nothing(found.context):
             found = found.materialize()
         if found.count():
-            runtime, name = log._connected(), topic_for(topic)
+            runtime, name = client_of(log), topic_for(topic)
             runtime.io.call(DeadLetterTopics(runtime.cluster, (topic,)).create(name))
             write_topic(
                 found,

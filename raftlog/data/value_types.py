@@ -20,7 +20,7 @@ from raftlog.schemas.shapes import Objects
 from raftlog.schemas.value_schema import ValueSchema
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
     from raftlog.data.spans import Span
 
 logger = logging.getLogger("raftlog.data")

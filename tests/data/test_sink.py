@@ -145,7 +145,7 @@ def test_what_fails_while_it_is_sent_is_aborted(log: raftlog.Log, monkeypatch: p
     def fail(*_: Any) -> None:
         raise OSError("no more")
 
-    monkeypatch.setattr(sink, "_stage", fail)
+    monkeypatch.setattr(sink, "send_offsets", fail)
     with pytest.raises(OSError, match="no more"):
         copy(ds, "broken-out", log, "breakers")
     settle(log, "broken-out")
@@ -195,7 +195,7 @@ def test_of_two_drivers_only_one_commits(log: raftlog.Log, monkeypatch: pytest.M
     first = raftlog.read_topic("rivals", group="rivals", log=log)
     second = raftlog.read_topic("rivals", group="rivals", log=log)
     stands, goes_on = threading.Event(), threading.Event()
-    stage = sink._stage
+    stage = sink.send_offsets
 
     def stand_still(*arguments: Any) -> None:
         if not stands.is_set():
@@ -203,7 +203,7 @@ def test_of_two_drivers_only_one_commits(log: raftlog.Log, monkeypatch: pytest.M
             assert goes_on.wait(PATIENCE_S)
         stage(*arguments)
 
-    monkeypatch.setattr(sink, "_stage", stand_still)
+    monkeypatch.setattr(sink, "send_offsets", stand_still)
     outcome: list[BaseException] = []
 
     def write() -> None:
@@ -236,7 +236,7 @@ ds = raftlog.read_topic("deadly-" + when, group="deadly-" + when, log=log)
 def die():
     os.kill(os.getpid(), signal.SIGKILL)
 
-stage, commit = sink._stage, Transaction.commit
+stage, commit = sink.send_offsets, Transaction.commit
 
 def staged(log, producer, *rest):
     producer.flush()
@@ -248,7 +248,7 @@ def committed(self, timeout=None):
     commit(self, timeout)
     die()
 
-sink._stage, Transaction.commit = staged, committed
+sink.send_offsets, Transaction.commit = staged, committed
 raftlog.write_topic(ds, "deadly-out-" + when, value="value", key="key",
                     commit=("deadly-" + when, raftlog.offsets_of(ds)), log=log)
 """

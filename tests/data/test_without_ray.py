@@ -79,7 +79,7 @@ def test_who_died_with_its_offsets_staged_is_followed(
     txn = producer.transaction().begin()
     txn.send("left-out", b"0")
     producer.flush()
-    sink._stage(log, producer, "heirs", offsets)
+    sink.send_offsets(log, producer, "heirs", offsets)
     monkeypatch.setattr(groups, "PENDING_TIMEOUT_S", 0.1)
     (span,) = spans_of(log, "left", group="heirs")
     assert (span.start, span.end) == (0, 100), "the transaction was aborted"

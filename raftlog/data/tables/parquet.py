@@ -27,7 +27,7 @@ import pyarrow as pa
 import pyarrow.parquet
 
 from raftlog.archive.open_bucket import open_bucket
-from raftlog.client.cluster.io_thread import io_thread
+from raftlog.client.extension import io_thread
 from raftlog.data.tables.attempts import ATTEMPTS, COMMIT_TIMEOUT_S, LOAD_TIMEOUT_S, Attempts, GaveUp
 from raftlog.data.tables.positions import Positions, Step
 from raftlog.errors import ArchiveUnavailable, Busy, CommitInDoubt, ConnectionLost

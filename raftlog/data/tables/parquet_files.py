@@ -20,7 +20,7 @@ from raftlog.errors import ConfigError
 if TYPE_CHECKING:
     import ray.data
 
-    from raftlog.client.log import Log
+    from raftlog import Log
     from raftlog.data.sink import Commit
     from raftlog.data.tables.positions import Positions, Step
 

@@ -17,8 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from raftlog.client import connect
-from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.client.extension import LOOKUP_TIMEOUT_S, client_of, connect
 from raftlog.data.followed import Extent, Followed, digest_of, followed_by, open_batches
 from raftlog.data.sink import check_commit
 from raftlog.data.source import TopicDatasource, sources_of
@@ -31,7 +30,7 @@ from raftlog.telemetry.visible import shell_command
 if TYPE_CHECKING:
     import ray.data
 
-    from raftlog.client.log import Log
+    from raftlog import Log
     from raftlog.data.sink import Commit
 
 logger = logging.getLogger("raftlog.data")
@@ -262,7 +261,7 @@ class _Write:
 
 
 def _topic_id(log: Log, topic: str) -> bytes:
-    runtime = log._connected()
+    runtime = client_of(log)
     return runtime.io.call(runtime.cluster.topic(topic, timeout=LOOKUP_TIMEOUT_S)).topic_id
 
 

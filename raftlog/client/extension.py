@@ -1,0 +1,149 @@
+"""What ``data``, ``schemas``, ``serve`` and ``console`` may use of the inside of the client.
+
+These packages stand around the client. They import the public API, ``client.admin``, ``record``, ``archive``
+and this module, and touch no private name of a ``Log`` or a producer. So whoever changes the rest of
+``client``, ``net`` or ``state`` has to keep only these names working. They are no public API.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from raftlog.client import connect
+from raftlog.client.admin.groups import EmptyGroupCommitter, check_topics
+from raftlog.client.cluster.cluster_client import (
+    UNKNOWN_TOPIC_GRACE_S,
+    Bootstrap,
+    ClusterClient,
+    partition_of,
+)
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC
+from raftlog.client.cluster.io_thread import io_thread
+from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
+from raftlog.client.cluster.process_client import ProcessClient
+from raftlog.client.cluster.producer_id_pool import Identity
+from raftlog.client.cluster.retry import Backoff, retry
+from raftlog.client.consumer.assigned_partition import (
+    Aborted,
+    AssignedPartition,
+    end_of,
+    is_hidden,
+    unreadable,
+)
+from raftlog.client.consumer.fetcher import Fetcher
+from raftlog.client.consumer.offsets import (
+    ISOLATIONS,
+    LOOKUP_TIMEOUT_S,
+    UNKNOWN_TERM,
+    OffsetFinder,
+    PartitionName,
+    place_of,
+    to_ms,
+)
+from raftlog.client.log import Log
+from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter, topic_for
+from raftlog.client.producer.accumulator import RECORD_OVERHEAD
+from raftlog.client.producer.core import too_large
+from raftlog.client.queue.core import DELAY_MAX_S
+from raftlog.client.queue.running import TELL_S
+from raftlog.client.queue.task import TaskId
+from raftlog.client.queue.work_threads import WorkThreads
+from raftlog.errors import UnstableOffsets
+from raftlog.net.connection import RpcConnection
+from raftlog.net.network import ignore_exception
+from raftlog.net.rpc import (
+    OFFSET_EARLIEST,
+    OFFSET_LATEST,
+    READ_COMMITTED,
+    READ_UNCOMMITTED,
+    ArchivedVolumesRequest,
+    FetchPartition,
+    FetchRequest,
+    FetchResponse,
+    GroupOffset,
+)
+from raftlog.net.rpc_queues import RUNNING
+from raftlog.net.rpc_transactions import OpenTransactionsRequest
+
+if TYPE_CHECKING:
+    from raftlog import aio
+    from raftlog.client.sync.producer import Producer
+
+__all__ = [  # noqa: RUF022 - by subject
+    # connections and metadata
+    "client_of", "cluster_of", "connect", "io_thread", "Bootstrap", "ClusterClient", "ProcessClient",
+    "RpcConnection", "PartitionView", "TopicView", "partition_of", "Backoff", "retry", "ignore_exception",
+    "LOOKUP_TIMEOUT_S", "UNKNOWN_TOPIC_GRACE_S",
+    # offsets and groups
+    "OffsetFinder", "PartitionName", "place_of", "to_ms", "GroupOffset", "GROUPS_TOPIC", "OFFSET_EARLIEST",
+    "OFFSET_LATEST", "UNKNOWN_TERM",
+    # reading frames
+    "FetchPartition", "FetchRequest", "FetchResponse", "ArchivedVolumesRequest", "Fetcher",
+    "AssignedPartition", "Aborted", "end_of", "is_hidden", "unreadable", "ISOLATIONS", "READ_COMMITTED",
+    "READ_UNCOMMITTED",
+    # writing
+    "send_encoded", "send_offsets", "identity_of", "wait_for_markers", "Identity", "too_large",
+    "RECORD_OVERHEAD", "DeadLetterTopics", "dead_letter", "topic_for",
+    # queues
+    "TaskId", "WorkThreads", "DELAY_MAX_S", "RUNNING", "TELL_S",
+]  # fmt: skip
+
+
+def client_of(log: Log) -> ProcessClient:
+    """The connections of a Log in this process (``.cluster``), and the thread that runs them (``.io``).
+
+    Raises:
+        Closed: the Log is closed.
+    """
+    return log._connected()
+
+
+def cluster_of(log: aio.Log) -> ClusterClient:
+    """The connections of a Log on the running event loop. Raises as :func:`client_of`."""
+    return log._connected()
+
+
+def send_encoded(producer: Producer, topic: str, partition: int | None, batch: bytes, records: int) -> None:
+    """Send a batch that is encoded already. ``partition`` None: to any. Raises as ``Producer.send_batch``."""
+    producer._send_encoded(topic, partition, batch, records)
+
+
+def send_offsets(log: Log, producer: Producer, group: str, offsets: Mapping[Any, int]) -> None:
+    """Add offsets of a group without members to the producer's open transaction."""
+    client = client_of(log)
+    client.io.call(check_topics(client.cluster, offsets, LOOKUP_TIMEOUT_S))
+    positions = {name: (offset, UNKNOWN_TERM) for name, offset in offsets.items()}
+    client.io.call(producer._manager.send_offsets(EmptyGroupCommitter(client.cluster, group), positions))
+
+
+def identity_of(producer: Producer) -> Identity:
+    """The id and epoch with which a producer writes its open transaction."""
+    return producer._manager._identity
+
+
+def wait_for_markers(log: Log, topic: str, identity: Identity, timeout: float) -> None:
+    """Wait until no partition of a topic has an open transaction of this producer.
+
+    Raises:
+        RaftlogError: that is not known after ``timeout`` seconds.
+    """
+    client = client_of(log)
+    cluster = client.cluster
+
+    async def ended(view: PartitionView) -> None:
+        request = OpenTransactionsRequest(view.topic_id, view.index)
+
+        async def look() -> None:
+            answer, _ = await cluster.call_leader(view, request, timeout=timeout)
+            if any((row.producer_id, row.epoch) == identity for row in answer.open):
+                raise UnstableOffsets(f"{view} does not have the commit marker yet")
+
+        await retry(look, random=cluster.runtime.random, deadline=asyncio.get_running_loop().time() + timeout)
+
+    async def all_ended() -> None:
+        views = (await cluster.topic(topic, timeout=timeout)).partitions
+        await asyncio.gather(*(ended(view) for view in views))
+
+    client.io.call(all_ended())
