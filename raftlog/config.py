@@ -4,6 +4,7 @@ There is one model for each of them. Settings have Python names (``retention_ms`
 too (``retention.ms``), even if the Python name is another word (``batch.size`` is ``batch_bytes``). Every
 invalid setting is a ConfigError that names it. For an unknown name, the error suggests the most similar one,
 or says what raftlog has instead. Names end with their unit: ``_ms`` is milliseconds, ``_bytes`` is bytes.
+Such settings also take texts with a unit, such as "7d" and "1GiB" (``raftlog.units``).
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Annotated, Any, ClassVar, Final, Literal, Self, TypeAlias
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
-from raftlog import environment, kafka_settings
+from raftlog import environment, kafka_settings, units
 from raftlog.environment import LogFormat, LogLevel, Transport, default_data_dir, default_state_dir
 from raftlog.errors import ConfigError
 from raftlog.kafka_settings import is_compacted
@@ -81,8 +82,12 @@ class Settings(BaseModel):
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
     """Value of ``semantics`` -> the settings that it implies."""
 
+    in_seconds: ClassVar[frozenset[str]] = frozenset()
+    """Settings that are seconds, although their names do not say so."""
+
     def __init__(self, **values: Any) -> None:
-        given = self._translate(self._by_field_name(values))
+        named = self._by_field_name(values)
+        given = self._translate({name: self._number(name, value) for name, value in named.items()})
         try:
             super().__init__(**given)
             implied = self._implied()
@@ -124,6 +129,17 @@ class Settings(BaseModel):
             ConfigError: one is unknown, or given twice.
         """
         return set(cls._by_field_name(dict.fromkeys(given)))
+
+    @classmethod
+    def unit_of(cls, name: str) -> units.Unit | None:
+        """The unit of a setting's number, if it is a span of time or a size."""
+        return "s" if name in cls.in_seconds else units.unit_of(name)
+
+    @classmethod
+    def _number(cls, name: str, value: Any) -> Any:
+        """The number of a value such as "7d". Other values stay as they are."""
+        unit = cls.unit_of(name)
+        return value if unit is None else units.number_in(unit, value, name)
 
     @classmethod
     def _name_of(cls, given: str) -> str | None:
@@ -188,6 +204,9 @@ def _explain(cls: type[Settings], error: ValidationError) -> str:
         message = each["msg"].removeprefix("Value error, ")
         field = cls.model_fields.get(name.partition(".")[0])
         value = "…" if field is not None and not field.repr else repr(_shown(each["input"]))
+        limit = next((each["ctx"][key] for key in ("ge", "le") if key in each.get("ctx", ())), 0)
+        if (unit := cls.unit_of(name)) is not None and 0 < limit < 2**53:
+            message += f" ({units.say(unit, limit)})"
         problems.append(f"{name}={value}: {message[:1].lower()}{message[1:]}")
     return f"{cls.__name__}: " + "; ".join(problems)
 
@@ -290,6 +309,15 @@ class TopicConfig(Settings):
     def _name_of(cls, given: str) -> str | None:
         dotted = given.replace("_", ".").replace("-", ".")
         return dotted if dotted in cls.kafka_stored else super()._name_of(given)
+
+    @classmethod
+    def _number(cls, name: str, value: Any) -> Any:
+        try:
+            return super()._number(name, value)
+        except ConfigError:
+            if name not in kafka_settings.COMPACTION:
+                raise
+            return value  # it is refused in Kafka's words
 
     @classmethod
     def _translate(cls, values: dict[str, Any]) -> dict[str, Any]:
@@ -518,6 +546,8 @@ class ConsumerConfig(Settings):
 
 class QueueConfig(Settings):
     """Settings of a queue of tasks."""
+
+    in_seconds = frozenset({"retry_delay", "time_limit"})
 
     group: Annotated[str, Field(min_length=1, max_length=ID_LENGTH_MAX)] = "workers"
     """Each task goes to one worker of each group."""

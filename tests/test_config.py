@@ -150,7 +150,7 @@ def test_kafkas_other_settings_of_topics_are_stored_as_kafka_writes_them() -> No
     [
         ("message.timestamp.after.max.ms", 3_600_000, "whatever their timestamps"),
         ("remote.storage.enable", "true", "no tiered storage"),
-        ("segment.jitter.ms", "soon", "number from 0"),
+        ("segment.jitter.ms", "soon", "no span of time"),
         ("min.insync.replicas", None, "number from 1"),
         ("flush.messages", 1, "flush_interval_ms"),
         ("flush_interval_ms", 60_001, "after 60000 ms"),

@@ -13,9 +13,10 @@ from raftlog.cli.produce import parse_header
 from raftlog.cli.queues import TopicArgument
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
-from raftlog.cli.times import parse_span, say_span, say_time
+from raftlog.cli.times import say_time
 from raftlog.errors import ConfigError
 from raftlog.telemetry.visible import visible
+from raftlog.units import parse_span, say_span
 
 if TYPE_CHECKING:
     from raftlog.client.admin.schedules import Missed

@@ -10,12 +10,12 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from raftlog.errors import ConfigError
+from raftlog.units import parse_span
 
 TIMES_HELP: Final = (
     "a date and time (ISO 8601; UTC unless it has an offset, as in 2024-05-01T09:00+02:00), @MS since 1970, "
     "or how long ago: 90s, 30m, 2h, 1d"
 )
-_UNITS_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MS: Final = timedelta(milliseconds=1)
 
@@ -29,7 +29,7 @@ def parse_time(text: str, now_ms: int) -> int | None:
     """
     if re.fullmatch(r"@-?\d{1,18}", text):
         return int(text[1:])
-    if (ago_ms := parse_span(text)) is not None:
+    if (ago_ms := parse_span(text.removesuffix(" ago"))) is not None:
         return max(now_ms - ago_ms, 0)
     try:
         moment = datetime.fromisoformat(text)
@@ -38,20 +38,6 @@ def parse_time(text: str, now_ms: int) -> int | None:
     if moment.tzinfo is None:
         moment = moment.replace(tzinfo=UTC)
     return -((_EPOCH - moment) // _MS)
-
-
-def parse_span(text: str) -> int | None:
-    """Return the milliseconds of "90s", "30m", "2h" or "1d", or None if this is no such text."""
-    found = re.fullmatch(r"(\d{1,18})([smhd])", text)
-    return None if found is None else int(found[1]) * _UNITS_MS[found[2]]
-
-
-def say_span(seconds: float) -> str:
-    """Return a span in the largest unit of which it is a multiple."""
-    for unit, size_ms in reversed(_UNITS_MS.items()):
-        if seconds * 1000 % size_ms == 0:
-            return f"{seconds * 1000 // size_ms:.0f}{unit}"
-    return f"{seconds}s"
 
 
 def say_time(ms: int) -> str:

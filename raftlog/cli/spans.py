@@ -1,0 +1,31 @@
+"""Options that take a span of time: ``90s``, ``2h``, or a number of seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import typer
+
+from raftlog.errors import ConfigError
+from raftlog.units import say_span, seconds_of
+
+
+def span_parser(least_s: float = 0.0) -> Callable[[Any], float]:
+    """Make Typer's ``parser=`` for a parameter whose value is seconds, at least ``least_s``."""
+
+    def span(given: Any) -> float:
+        try:
+            seconds = float(seconds_of(given, ""))
+        except ConfigError as error:
+            raise typer.BadParameter(error.message.removeprefix("=")) from None
+        if not seconds >= least_s:
+            raise typer.BadParameter(f"{given} is less than {say_span(least_s)}")
+        return seconds
+
+    return span
+
+
+def span_option(*names: str, help: str, least_s: float = 0.0, **options: Any) -> Any:
+    """An option for ``Annotated[float, …]``, whose value is seconds."""
+    return typer.Option(*names, metavar="TIME", parser=span_parser(least_s), help=help, **options)

@@ -1,0 +1,184 @@
+"""Spans of time and sizes as people write them: ``7d``, ``1h30m``, ``1GB``, ``1GiB``.
+
+Settings, arguments and the command line all read and show them with these functions. A number without a unit
+has the unit of whatever takes it. Everything that is shown can be typed again. Importing this takes no time.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import timedelta
+from typing import Any, Final, Literal, TypeAlias
+
+from raftlog.errors import ConfigError
+
+Span: TypeAlias = float | str | timedelta
+"""A span of time: a number, in the unit of whatever takes it, a text such as "90s", or a timedelta."""
+Size: TypeAlias = int | str
+"""A size: bytes, or a text such as "1GB" or "1GiB"."""
+Unit: TypeAlias = Literal["ms", "s", "bytes"]
+
+_TIME_UNITS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
+_TIME_WORDS: Final = _TIME_UNITS | {
+    word + plural: size
+    for word, size in {
+        "week": 7 * _TIME_UNITS["d"],
+        "day": _TIME_UNITS["d"],
+        "hour": _TIME_UNITS["h"],
+        "minute": _TIME_UNITS["m"],
+        "min": _TIME_UNITS["m"],
+        "second": _TIME_UNITS["s"],
+        "sec": _TIME_UNITS["s"],
+    }.items()
+    for plural in ("", "s")
+} | {"w": 7 * _TIME_UNITS["d"]}  # fmt: skip
+_DECIMAL: Final = {f"{prefix}B": 1000**power for power, prefix in enumerate(["", *"kMGTPE"])}
+_BINARY: Final = {f"{prefix}iB": 1024**power for power, prefix in enumerate("KMGTPE", 1)}
+_SIZE_WORDS: Final = (
+    {unit.lower(): size for unit, size in (_DECIMAL | _BINARY).items()}
+    | {unit[:2].lower(): size for unit, size in _BINARY.items()}  # as Kubernetes writes them
+    | {"byte": 1, "bytes": 1}
+)
+_PART: Final = r"([0-9]{1,19})(?:\.([0-9]{1,19}))? ?([a-zA-Z]+) ?"
+_PARTS_MAX: Final = 6
+_EXPECTED: Final = {
+    "ms": "is no span of time: write 500ms, 90s, 30m, 2h or 7d, or a number of milliseconds",
+    "s": "is no span of time: write 500ms, 90s, 30m, 2h or 7d, or a number of seconds",
+    "bytes": "is no size: write 64KiB, 500MB, 1GB (10^9) or 1GiB (2^30), or a number of bytes",
+}
+_FINE: Final = 10**19
+"""Sums are kept in such parts of a millisecond or a byte, so that no decimal is rounded."""
+
+
+def unit_of(setting: str) -> Unit | None:
+    """The unit that a name states, as ``retention_ms``, ``append_bytes_max`` and ``segment.bytes`` do."""
+    words = re.split(r"[._-]", setting)
+    return "ms" if "ms" in words else "bytes" if "bytes" in words else "s" if words[-1] == "s" else None
+
+
+def number_in(unit: Unit, given: Any, name: str) -> Any:
+    """Turn a text or a timedelta into a number of ``unit``. Milliseconds and bytes are rounded to whole ones.
+
+    Anything else, such as a number or None, is returned as it is. The caller checks its range.
+
+    Args:
+        name: of the setting or argument, for the error.
+
+    Raises:
+        ConfigError: it is a bool, a text that says no such quantity, or so little that it would become 0.
+    """
+    if isinstance(given, timedelta) and unit != "bytes":
+        fine: int | None = given // timedelta(microseconds=1) * _FINE // 1000
+    elif isinstance(given, str):
+        if (plain := _plain_number(given)) is not None:
+            return plain
+        fine = _sum_of(given, _SIZE_WORDS, 1) if unit == "bytes" else _sum_of(given, _TIME_WORDS, _PARTS_MAX)
+    elif isinstance(given, bool | timedelta):
+        fine = None
+    else:
+        return given
+    if fine is None:
+        raise ConfigError(f"{name}={given!r} {_EXPECTED[unit]}")
+    if unit == "s":
+        return fine / (_FINE * 1000)
+    whole = (fine + _FINE // 2) // _FINE
+    if fine and not whole:
+        raise ConfigError(f"{name}={given!r} is less than {say(unit, 1)}")
+    return whole
+
+
+def seconds_of(given: Span, name: str) -> float:
+    """The seconds of a span; see :func:`number_in`."""
+    seconds: float = number_in("s", given, name)
+    return seconds
+
+
+def parse_span(text: str) -> int | None:
+    """The milliseconds of a text that has a unit, such as "90s" or "1h30m". None: it is no such text."""
+    fine = _sum_of(text, _TIME_WORDS, _PARTS_MAX)
+    return None if fine is None else (fine + _FINE // 2) // _FINE
+
+
+def _plain_number(text: str) -> float | None:
+    if re.fullmatch(r"\s*[-+]?[0-9]{1,40}(_[0-9]{1,40}){0,9}\s*", text):
+        return int(text)
+    if re.fullmatch(r"\s*[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?\s*|inf", text[:100]):
+        return float(text) if len(text) <= 100 else None
+    return None
+
+
+def _sum_of(text: str, words: dict[str, int], parts_max: int) -> int | None:
+    """The sum of a text's parts, each in a smaller unit than the one before. "1M" may be a month or a
+    million, and "1G" means 2^30 to Java and 10^9 to Kubernetes, so neither is understood."""
+    text = text.strip()
+    if not re.fullmatch(f"(?:{_PART}){{1,{parts_max}}}", text):
+        return None
+    fine, before = 0, None
+    for whole, decimals, word in re.findall(_PART, text):
+        size = None if word == "M" else words.get(word.lower())
+        if size is None or (before is not None and size >= before):
+            return None
+        fine += int(whole + decimals) * size * _FINE // 10 ** len(decimals)
+        before = size
+    return fine
+
+
+def say(unit: Unit, number: float) -> str:
+    """A number of ``unit``, exactly: for what somebody has set."""
+    if unit == "bytes":
+        return say_size(int(number))
+    return say_span(number) if unit == "s" else _say_milliseconds(number)
+
+
+def say_setting(name: str, value: object) -> str:
+    """A setting's value: with a unit if its name has one. Kafka's -1 and its "never" stay numbers."""
+    unit = unit_of(name)
+    number = _plain_number(value) if isinstance(value, str) else value
+    if unit is None or isinstance(number, bool) or not isinstance(number, int | float):
+        return str(value)
+    return say(unit, number) if 0 < number < 2**63 - 1 else str(value)
+
+
+def say_span(seconds: float) -> str:
+    """A span, exactly: "7d", "90s", "1h23m20s"."""
+    return _say_milliseconds(round(seconds * 1000, 6))
+
+
+def _say_milliseconds(ms: float) -> str:
+    if ms <= 0 or ms % 1:  # also true of what is not finite
+        return f"{ms / 1000:.9f}".rstrip("0").rstrip(".") + "s"
+    rest = int(ms)
+    unit, size = next(each for each in _TIME_UNITS.items() if rest % each[1] == 0)
+    if rest // size < 1000:
+        return f"{rest // size}{unit}"
+    text = ""
+    for unit, size in _TIME_UNITS.items():
+        count, rest = divmod(rest, size)
+        text += f"{count}{unit}" if count else ""
+    return text
+
+
+def say_size(size: int) -> str:
+    """A size, exactly, in the unit that needs the smallest number: "128MiB", "1GB", "1234B"."""
+    units = [(size // each, unit) for unit, each in (_DECIMAL | _BINARY).items() if size % each == 0]
+    return "{}{}".format(*min(units)) if size > 0 else f"{size}B"
+
+
+def about_span(seconds: float) -> str:
+    """A measured span, in its largest unit: "250ms", "45s", "2.5h", "12d"."""
+    return _about(seconds * 1000, dict(reversed(_TIME_UNITS.items()))) if seconds else "0s"
+
+
+def about_size(size: float) -> str:
+    """A measured size, in its largest decimal unit: "512B", "1.2GB", "340MB"."""
+    return _about(size, _DECIMAL)
+
+
+def _about(number: float, units: dict[str, int]) -> str:
+    """With one decimal below 10. ``units`` begin with the smallest."""
+    sizes = [*units.values()]
+    for (unit, size), larger in zip(units.items(), [*sizes[1:], None], strict=True):
+        count = round(number / size, 1 if abs(number) < 10 * size and size > 1 else 0)
+        if larger is None or abs(count) * size < larger:
+            return f"{count:.1f}".removesuffix(".0") + unit
+    raise AssertionError("the largest unit takes every number")
