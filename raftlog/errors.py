@@ -100,11 +100,17 @@ def _all_subclasses() -> dict[str, type[RaftlogError]]:
 
 
 class ConfigError(RaftlogError, ValueError):
-    """An unknown or contradictory setting, or a value out of its range."""
+    """An unknown or contradictory setting, or a value out of its range.
+
+    Remedy: Correct the setting or argument that the message names.
+    """
 
 
 class InvalidTopic(RaftlogError, ValueError):
-    """A topic name that is not 1 to 249 of [a-zA-Z0-9._-], or is "." or ".."."""
+    """A topic name that is not 1 to 249 of [a-zA-Z0-9._-], or is "." or "..".
+
+    Remedy: Choose a name of these characters.
+    """
 
 
 class UnknownTopic(RaftlogError):
@@ -114,7 +120,10 @@ class UnknownTopic(RaftlogError):
 
 
 class UnknownPartition(RaftlogError):
-    """The topic has no partition of that number."""
+    """The topic has no partition of that number.
+
+    Remedy: Partitions are numbered from 0; ``raftlog topics describe TOPIC`` lists them.
+    """
 
 
 class TopicExists(RaftlogError):
@@ -124,19 +133,33 @@ class TopicExists(RaftlogError):
 
 
 class InvalidReplicationFactor(RaftlogError, ValueError):
-    """The replication factor is higher than the number of brokers, or below 1."""
+    """The replication factor is higher than the number of brokers, or below 1.
+
+    Remedy: Ask for fewer replicas, leave the number to raftlog, or add brokers.
+    """
 
 
 class InvalidRecord(RaftlogError, TypeError):
-    """A key, value, header or timestamp has the wrong type."""
+    """A key, value, header or timestamp has the wrong type.
+
+    Remedy: Pass the type that the message names, or give the producer a serializer, such as
+    ``value_serializer=raftlog.serde.json``.
+    """
 
 
 class RecordTooLarge(RaftlogError, ValueError):
-    """A record or batch is larger than the limit, and was not buffered."""
+    """A record or batch is larger than the limit, and was not buffered.
+
+    Remedy: Send a smaller record, or raise the limit that the message names, such as the topic's
+    ``max_message_bytes``.
+    """
 
 
 class SerializationError(RaftlogError, ValueError):
-    """A serializer has raised an exception for a key or value."""
+    """A serializer has raised an exception for a key or value.
+
+    Remedy: Correct the value or the serializer. The record was not sent.
+    """
 
 
 class DeserializationError(RaftlogError, ValueError):
@@ -149,11 +172,20 @@ class DeserializationError(RaftlogError, ValueError):
 
 
 class CorruptFrame(RaftlogError, ValueError):
-    """A log frame is incomplete, has an unknown version, or its checksum does not match."""
+    """A log frame is incomplete, has an unknown version, or its checksum does not match.
+
+    Remedy: Brokers repair damaged logs from other replicas. If it comes again, check the broker's disk with
+    ``raftlog verify`` while the broker is stopped.
+    """
 
 
 class CorruptBatch(RaftlogError, ValueError):
-    """A record batch is damaged, or its header contradicts its records. Nothing was appended."""
+    """A record batch is damaged, or its header contradicts its records. For a producer, nothing was appended.
+    For a consumer, the message names the offsets that cannot be read.
+
+    Remedy: A producer sends the records again. A consumer seeks past them; ``raftlog consume TOPIC
+    --skip-unreadable`` reads all others.
+    """
 
 
 # -- cluster and connection ----------------------------------------------------------------------------------
@@ -196,16 +228,29 @@ class NeedsUpgrade(RaftlogError):
 
 
 class AuthenticationFailed(RaftlogError):
-    """The peer does not know the cluster's secret."""
+    """The login has failed: the user's password or token is wrong or has expired, or the peer does not know
+    the cluster's secret.
+
+    Remedy: Check the user and the password or token. The broker's log says what was wrong, and ``raftlog
+    users passwd NAME`` sets another password.
+    """
 
 
 class UntrustedCertificate(AuthenticationFailed):
     """The certificate of a broker was refused: it has expired, is for another host, or was signed by an
-    authority that this client does not trust."""
+    authority that this client does not trust.
+
+    Remedy: Write the certificate of the cluster's authority to a file with ``raftlog ca``, and name it as
+    ``ca_file`` or RAFTLOG_CA_FILE. Renew a certificate that has expired, and connect to a host that it names.
+    """
 
 
 class TlsRequired(RaftlogError):
-    """The broker takes connections with TLS only."""
+    """The broker takes connections with TLS only.
+
+    Remedy: Connect with ``ca_file`` or RAFTLOG_CA_FILE; Kafka clients with ``security.protocol=SSL`` or
+    ``SASL_SSL``.
+    """
 
 
 class PermissionDenied(RaftlogError, PermissionError):
@@ -215,7 +260,10 @@ class PermissionDenied(RaftlogError, PermissionError):
 
 
 class UnknownUser(RaftlogError):
-    """There is no user of that name."""
+    """There is no user of that name.
+
+    Remedy: ``raftlog users list`` shows the users, and ``raftlog users add NAME`` adds one.
+    """
 
 
 class UserExists(RaftlogError):
@@ -233,17 +281,29 @@ class StaleIncarnation(RaftlogError):
 
 
 class ProtocolError(RaftlogError):
-    """The peer has violated the protocol, and the connection is closed."""
+    """The peer has violated the protocol, and the connection is closed.
+
+    Remedy: Check that the address is a broker's own port, and not that for Kafka clients or another
+    program's. Otherwise it is a bug: report the message.
+    """
 
 
 class ConnectionLost(RaftlogError, ConnectionError):
-    """The connection has broken, or could not be opened."""
+    """The connection has broken, or could not be opened.
+
+    Remedy: Clients try again by themselves until their timeout. After that, ``raftlog status`` says which
+    brokers run. Check that their ports can be reached from here.
+    """
 
     retriable = True
 
 
 class RequestTimeout(RaftlogError, TimeoutError):
-    """There was no response in time. The request may or may not have been executed."""
+    """There was no response in time. The request may or may not have been executed.
+
+    Remedy: ``raftlog status`` says what is wrong. Call again; where twice would do harm, first look whether
+    the call has taken effect.
+    """
 
     retriable = True
     indeterminate = True
@@ -251,28 +311,43 @@ class RequestTimeout(RaftlogError, TimeoutError):
 
 class NotLeader(RaftlogError):
     """This replica does not lead the partition; nothing was changed. Details: leader (broker id or None),
-    term."""
+    term.
+
+    Remedy: Clients try again by themselves until their timeout. If it lasts, ``raftlog status`` says which
+    partitions have no leader, and why.
+    """
 
     retriable = True
 
 
 class LeadershipLost(RaftlogError):
     """The leader has stepped down before the write was committed. The write may or may not be committed
-    later."""
+    later.
+
+    Remedy: Producers send again by themselves, without writing twice. Before you repeat another call, look
+    whether it has taken effect.
+    """
 
     retriable = True
     indeterminate = True
 
 
 class UnknownReplica(RaftlogError):
-    """The broker does not host this partition, any more or yet."""
+    """The broker does not host this partition, any more or yet.
+
+    Remedy: Clients try again by themselves until their timeout. If it lasts, ``raftlog status`` says where
+    the replicas are.
+    """
 
     retriable = True
 
 
 class Busy(RaftlogError):
     """The broker cannot accept the request now, for example because too many are in flight. Nothing was
-    changed."""
+    changed.
+
+    Remedy: Clients try again by themselves until their timeout. If it lasts, lower the load or add brokers.
+    """
 
     retriable = True
 
@@ -288,18 +363,28 @@ class StaleController(RaftlogError):
 
 
 class StorageFull(RaftlogError, OSError):
-    """The broker's device is full. Writes are refused until there is room; reads continue."""
+    """The broker's device is full. Writes are refused until there is room; reads continue.
+
+    Remedy: Enlarge the disk, add nodes, delete topics, or lower their retention with ``raftlog topics
+    alter``. These commands work on a full disk, too.
+    """
 
     retriable = True
 
 
 class StorageFailed(RaftlogError, OSError):
-    """A read, write or sync has failed. After a failed sync, a file is not used again without a full
-    check."""
+    """A read, write or sync has failed. After a failed sync, a file is not used again without a full check.
+
+    Remedy: Look for the reason in the broker's and the kernel's log, and repair or replace the disk. Other
+    replicas take over meanwhile.
+    """
 
 
 class ArchiveUnavailable(RaftlogError, ConnectionError):
-    """The archive's store does not answer, or not now. The message names the object."""
+    """The archive's store does not answer, or not now. The message names the object.
+
+    Remedy: Try again later. ``raftlog archive check URL`` tries the store from this node.
+    """
 
     retriable = True
 
@@ -312,7 +397,11 @@ class ArchiveRefused(RaftlogError, PermissionError):
 
 
 class ArchiveInUse(ArchiveRefused):
-    """Another cluster has gone on from what is in the archive. Nothing was started or changed."""
+    """Another cluster has gone on from what is in the archive. Nothing was started or changed.
+
+    Remedy: Use the cluster that has the archive, or name another archive. If that cluster is gone for good,
+    ``take_over=True`` (``--take-over``) goes on from what it has saved.
+    """
 
 
 class ArchiveTaken(ArchiveInUse):
@@ -322,17 +411,27 @@ class ArchiveTaken(ArchiveInUse):
 
 
 class DataDirError(RaftlogError):
-    """The data directory cannot be used. The message names the file, and says what to do."""
+    """The data directory cannot be used. The message names the file, and says what to do.
+
+    Remedy: Do what the message says. ``raftlog verify DIRECTORY`` checks a directory without changing it.
+    """
 
     fatal = True
 
 
 class DataDirLocked(DataDirError):
-    """Another running broker uses the directory."""
+    """Another running broker uses the directory.
+
+    Remedy: Stop the process that the message names, or choose another directory.
+    """
 
 
 class ForeignDataDir(DataDirError):
-    """The directory belongs to another cluster or broker."""
+    """The directory belongs to another cluster or broker.
+
+    Remedy: Name this cluster's own directory with ``data_dir``, or move away the one that does not belong to
+    it.
+    """
 
 
 class DataNotFound(DataDirError):
@@ -350,11 +449,20 @@ class DataNotNew(DataDirError):
 
 class DamagedData(DataDirError):
     """Bytes that are known to be synced are damaged. They are no torn tail of the last write, so they are
-    never truncated."""
+    never truncated.
+
+    Remedy: Brokers repair such data from other replicas, and ``raftlog status`` shows it. Check the disk with
+    ``raftlog verify`` while the broker is stopped. Without an intact copy, go on from a backup or the
+    archive.
+    """
 
 
 class RecoveryRefused(DataDirError):
-    """``raftlog recover`` is not necessary, or not safe with these directories."""
+    """``raftlog recover`` is not necessary, or not safe with these directories.
+
+    Remedy: Nothing was changed. Do what the message says; if a majority of the brokers has its data,
+    ``raftlog start`` is enough.
+    """
 
     hint = "nothing was changed"
 
@@ -371,11 +479,20 @@ class DeliveryTimeout(RaftlogError, TimeoutError):
 
 
 class DeliveryFailed(RaftlogError):
-    """Records failed whose result nobody has asked for. Details: failures, a text for each."""
+    """Records were not delivered, and the program has not asked for their results. Details: failures, a text
+    for each.
+
+    Remedy: ``failures`` says why each has failed. To learn of it earlier, call ``result()`` on what ``send``
+    returns.
+    """
 
 
 class BufferFull(RaftlogError, TimeoutError):
-    """The producer's buffer had no room within ``max_block_ms``, and the record was not buffered."""
+    """The producer's buffer had no room within ``max_block_ms``, and the record was not buffered.
+
+    Remedy: Send the record again, and more slowly, or raise ``buffer_bytes`` or ``max_block_ms``. If nothing
+    is acknowledged at all, ``raftlog status`` says why.
+    """
 
     retriable = True
 
@@ -413,7 +530,11 @@ class UnknownProducer(RaftlogError):
 
 
 class OffsetOutOfRange(RaftlogError):
-    """The offset is below the partition's start or above its end. Details: start, end."""
+    """The offset is below the partition's start or above its end. Details: start, end.
+
+    Remedy: Seek to an offset from ``start`` to ``end``, or let ``auto_offset_reset`` choose one. If retention
+    has removed records that were not read yet, keep them for longer.
+    """
 
 
 class LogTruncated(RaftlogError):
@@ -425,14 +546,21 @@ class LogTruncated(RaftlogError):
 
 
 class ConcurrentUse(RaftlogError, RuntimeError):
-    """Two threads have used a consumer at the same time."""
+    """Two threads or tasks have used a consumer at the same time.
+
+    Remedy: Give each thread or task a consumer of its own.
+    """
 
 
 # -- transactions --------------------------------------------------------------------------------------------
 
 
 class ConcurrentTransactions(RaftlogError):
-    """The last transaction of the same transactional id has not ended completely. Nothing was changed."""
+    """The last transaction of the same transactional id has not ended completely. Nothing was changed.
+
+    Remedy: Clients try again by themselves until their timeout. If it lasts, ``raftlog transactions list``
+    shows the transaction.
+    """
 
     retriable = True
 
@@ -494,7 +622,10 @@ class StaleMember(RaftlogError):
 
 
 class UnknownGroup(RaftlogError):
-    """There is no consumer group of that name."""
+    """There is no consumer group of that name.
+
+    Remedy: ``raftlog groups list`` shows the groups. One exists from when a consumer joins it or commits.
+    """
 
 
 class GroupNotEmpty(RaftlogError):
@@ -505,7 +636,11 @@ class GroupNotEmpty(RaftlogError):
 
 class UnstableOffsets(RaftlogError):
     """An open transaction contains offsets of these partitions. The group's position is known when it has
-    ended."""
+    ended.
+
+    Remedy: Wait until the transaction ends or times out. ``raftlog transactions list`` shows it, and
+    ``raftlog transactions abort`` ends it at once.
+    """
 
     retriable = True
 
@@ -528,7 +663,11 @@ class UnknownQueue(RaftlogError):
 
 
 class UnknownTask(RaftlogError, LookupError):
-    """There is no task of that id, or its record was removed."""
+    """There is no task of that id, or its record was removed.
+
+    Remedy: Pass an id that ``put`` has returned for this queue. If the record was removed, put the task
+    again.
+    """
 
 
 class TaskLost(RaftlogError):
@@ -546,7 +685,10 @@ class TaskFailed(RaftlogError):
 
 
 class TaskCancelled(RaftlogError):
-    """Somebody has cancelled the task before it was finished."""
+    """Somebody has cancelled the task before it was finished.
+
+    Remedy: If the task is still wanted, put it again, or run ``raftlog tasks retry``.
+    """
 
 
 # -- handles -------------------------------------------------------------------------------------------------
@@ -567,10 +709,15 @@ class UseAfterFork(RaftlogError, RuntimeError):
 
 
 class NotPicklable(RaftlogError, TypeError):
-    """A producer or consumer cannot be passed to another process. Pass the Log, which can, and create it
-    there."""
+    """A producer or consumer was pickled, but it cannot be passed to another process.
+
+    Remedy: Pass the Log, which can be passed, and create the producer or consumer there.
+    """
 
 
 class TiedToProcess(RaftlogError):
-    """The same, for what is passed to a task or actor of Ray. If that raises a TypeError, as pickling does,
-    Ray hides the reason behind a long report of its own."""
+    """A producer or consumer was passed to a task or actor of Ray. This is no TypeError, as NotPicklable is,
+    because Ray would hide that behind a long report of its own.
+
+    Remedy: Pass the Log, and create the producer or consumer in the task or actor.
+    """
