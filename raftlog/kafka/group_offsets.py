@@ -57,6 +57,7 @@ async def txn_offset_commit(session: Session, request: Any) -> Any:
     identity = Identity(request.producer_id, request.producer_epoch)
 
     async def stage(group: GroupReplica, name: MemberName, offsets: Sequence[GroupOffset]) -> None:
+        refuse_share_group(group, request.group_id, "group_id_not_found")
         await group.classic.stage(request.group_id, name, generation, offsets, identity, transaction)
 
     def code_of(error: RaftlogError) -> ErrorCode:

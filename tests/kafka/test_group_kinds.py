@@ -1,0 +1,116 @@
+"""A group id belongs to a share group or to a consumer group. Whoever comes second is refused."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import timedelta
+
+import pytest
+
+from raftlog import aio
+from raftlog.broker.coordinators.classic_group_coordinator import MemberName
+from raftlog.broker.coordinators.group_replica import GroupReplica
+from raftlog.client.admin.groups import EmptyGroupCommitter
+from raftlog.config import BrokerConfig
+from raftlog.errors import RaftlogError
+from raftlog.net.rpc import GroupOffset
+from tests.broker.broker_kit import TOPIC
+from tests.client.queue.queue_world import QueueWorld
+from tests.kafka.share_kit import GROUP, Member
+
+
+@pytest.fixture
+def world() -> Iterator[QueueWorld]:
+    with QueueWorld(1, config=BrokerConfig(kafka_port=9092)) as world:
+        world.put(b"one")
+        world.use(lambda log: consume(log, "another"))  # now there are coordinators
+        yield world
+
+
+async def consume(log: aio.Log, group: str = GROUP) -> None:
+    async with log.consumer(TOPIC, group=group) as consumer:
+        await anext(aiter(consumer))
+
+
+async def reset(log: aio.Log) -> None:
+    await log.reset_offsets(GROUP, TOPIC, to="latest")
+
+
+async def stage(log: aio.Log) -> None:
+    """An open transaction with offsets of the group, as a pipeline of Ray Data has."""
+    producer = log.producer(transactional_id="copy")
+    await producer.transaction().begin()
+    await producer._manager.send_offsets(EmptyGroupCommitter(log._cluster, GROUP), {(TOPIC, 0): (1, -1)})
+
+
+def joined(world: QueueWorld) -> tuple[Member, int]:
+    member = Member(world)
+    answer = member.heartbeat(0, [TOPIC])
+    assert answer.error_code.name == "none"
+    return member, answer.member_epoch
+
+
+@pytest.mark.parametrize("use", [consume, reset, stage])
+def test_native_clients_are_refused_and_the_share_group_goes_on(world, use):
+    member, epoch = joined(world)
+    with pytest.raises(RaftlogError, match="is a share group"):
+        world.use(use)
+    assert member.heartbeat(epoch).error_code.name == "none"
+    assert member.heartbeat(-1).error_code.name == "none"
+    assert member.heartbeat(0, [TOPIC]).error_code.name == "none", "no consumer group is left behind"
+
+
+def join_classic(member: Member) -> str:
+    times = dict.fromkeys(("session_timeout", "rebalance_timeout"), timedelta(seconds=45))
+    protocols = [{"name": "range", "metadata": b""}]
+    asked = member.begin(
+        "join_group", 3, member_id="", protocol_type="consumer", protocols=protocols, **times
+    )
+    return member.answer(asked).error_code.name
+
+
+def join_consumer(member: Member) -> str:
+    values = {"member_epoch": 0, "subscribed_topic_names": [TOPIC], "topic_partitions": []}
+    asked = member.begin("consumer_group_heartbeat", 1, rebalance_timeout=timedelta(seconds=45), **values)
+    return member.answer(asked).error_code.name
+
+
+def stage_offsets(member: Member) -> str:
+    topics = [{"name": TOPIC, "partitions": [{"partition_index": 0, "committed_offset": 1}]}]
+    values = {"transactional_id": "copy", "producer_id": 1, "producer_epoch": 0, "member_id": ""}
+    asked = member.begin("txn_offset_commit", 3, topics=topics, **values)
+    return member.answer(asked).topics[0].partitions[0].error_code.name
+
+
+@pytest.mark.parametrize(
+    ("ask", "code"),
+    [
+        (join_classic, "inconsistent_group_protocol"),
+        (join_consumer, "group_id_not_found"),
+        (stage_offsets, "group_id_not_found"),
+    ],
+)
+def test_kafka_clients_are_refused_and_the_share_group_goes_on(world, ask, code):
+    member, epoch = joined(world)
+    assert ask(Member(world)) == code
+    assert member.heartbeat(epoch).error_code.name == "none"
+
+
+@pytest.mark.parametrize("join", [join_classic, join_consumer, None])
+def test_a_consumer_group_takes_no_share_consumer(world, join):
+    if join is None:
+        world.use(consume)
+    else:
+        assert join(Member(world)) == "none"
+    assert Member(world).heartbeat(0, [TOPIC]).error_code.name == "group_id_not_found"
+
+
+def test_the_share_group_goes_on_if_offsets_that_were_let_in_before_it_arrive(world):
+    """TxnOffsetCommit waits for the transaction's coordinator after it was let in."""
+    member, epoch = joined(world)
+    replicas = [each for each in world.cluster.brokers[0].replicas if isinstance(each, GroupReplica)]
+    (replica,) = (each for each in replicas if each.is_share_group(GROUP))
+    offsets = [GroupOffset(world.topic_id, 0, 1)]
+    world.run(replica.classic.commit(GROUP, MemberName("", None), -1, offsets))
+    assert GROUP in replica.machine.groups
+    assert member.heartbeat(epoch).error_code.name == "none"
