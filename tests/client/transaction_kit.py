@@ -99,10 +99,15 @@ class TransactionWorld:
         """Of its transaction, as its coordinator has it."""
         return self._found(name)[1].machine.transactions[name].phase
 
+    def until_timeout(self, name: str = TXN) -> float:
+        """Seconds until its open transaction times out."""
+        replica = self._found(name)[1]
+        known = replica.machine.transactions[name]
+        return (known.start_ms + known.timeout_ms - replica.leader_time_ms()) / 1000
+
     def until_scan(self, name: str = TXN) -> float:
-        """Seconds until the coordinator aborts what is overdue in 5 seconds from now."""
-        left = self._found(name)[1].timers["scan"].when() - self.loop.time()
-        return left if left > 5.0 else left + 10.0
+        """Seconds until its coordinator looks for transactions that have timed out."""
+        return self._found(name)[1].timers["scan"].when() - self.loop.time()
 
     def _found(self, name: str) -> tuple[int, TransactionReplica]:
         found = self._replica(name)

@@ -111,8 +111,11 @@ fencing."""
 TRANSACTION_TIMEOUT_MS_MAX: Final = 15 * 60_000
 GROUPS_MAX: Final = 1_000
 """In one transaction. Each change of it is logged with all of them."""
-ABORT_SCAN_MS: Final = 10_000
-"""How often a leader looks for transactions that have timed out."""
+SCAN_MS: Final = 10_000
+"""How often a leader looks for transactional ids that have expired."""
+ABORT_LATE_MS: Final = 500
+"""A leader also looks when a transaction times out, but not more often than this. So it aborts one at most
+this much late."""
 
 
 class NeedsProducerId(Exception):
@@ -523,11 +526,12 @@ class TransactionCoordinator:
         return [
             each.transactional_id
             for each in state.transactions.values()
-            if self._may_lack_records(each)
-            or (
-                each.phase is Phase.ONGOING and now_ms - max(each.start_ms, self._since_ms) >= each.timeout_ms
-            )
+            if self._may_lack_records(each) or (each.phase is Phase.ONGOING and now_ms >= self.due_ms(each))
         ]
+
+    def due_ms(self, transaction: Transaction) -> int:
+        """When an open transaction times out, in leader time."""
+        return max(transaction.start_ms, self._since_ms) + transaction.timeout_ms
 
     def abort(
         self,

@@ -26,7 +26,8 @@ from typing import Any, Final, TypeAlias
 
 from raftlog.broker.coordinators.coordinator_replica import CoordinatorReplica
 from raftlog.broker.coordinators.transaction_coordinator import (
-    ABORT_SCAN_MS,
+    ABORT_LATE_MS,
+    SCAN_MS,
     Decision,
     NeedsProducerId,
     Participants,
@@ -84,6 +85,8 @@ sends them. Readers wait for the markers meanwhile."""
 _COMPLETE_DELAY_S: Final = 1.0
 """How long the end of the next transaction may take before the coordinator logs that the markers of the
 previous one are written. Producers that take longer do not begin a transaction with a commit."""
+_ROUNDING_MS: Final = 2
+"""Timers and leader time count whole milliseconds, so a timer may seem to fire early."""
 _EMPTY: Final = Empty()
 _OPEN: Final = (Phase.ONGOING, Phase.PREPARE_COMMIT, Phase.PREPARE_ABORT)
 
@@ -145,6 +148,8 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     """By transactional id."""
     _open: dict[Identity, int]
     """The open transactions of the applied state, and their numbers."""
+    _scan_ms: int
+    """When the timer "scan" fires, in leader time."""
 
     def encode(self, command: Any) -> bytes:
         return encode_command(command)
@@ -165,6 +170,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         self._open = {each.identity: each.number for each in known if each.phase is Phase.ONGOING}
         for transaction in self.machine.ending():
             self._track_end(self._coordinator, transaction, is_urgent=True)
+        self._scan_ms = self.leader_time_ms()
         self.call_later("scan", 0.0, self._abort_overdue)
 
     def stopped_serving(self) -> None:
@@ -408,6 +414,8 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             self._count_transaction(result)
             is_urgent = result.phase is not Phase.ONGOING or result.transactional_id in self._delayed
             self._track_end(coordinator, result, is_urgent)
+            if result.phase is Phase.ONGOING:
+                self._scan_at(coordinator.due_ms(result))
         return result
 
     def _count_transaction(self, transaction: Transaction) -> None:
@@ -602,9 +610,20 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def gets_old(self) -> bool:
         return bool(self.machine.transactions)
 
+    def _scan_at(self, due_ms: int) -> None:
+        """Look for overdue transactions at this leader time, unless that happens earlier anyway."""
+        if due_ms >= self._scan_ms:
+            return
+        now_ms = self.leader_time_ms()
+        at_ms = max(due_ms + _ROUNDING_MS, now_ms + ABORT_LATE_MS)
+        if at_ms < self._scan_ms:
+            self._scan_ms = at_ms
+            self.call_later("scan", (at_ms - now_ms) / 1000, self._abort_overdue)
+
     def _abort_overdue(self) -> None:
         """Abort transactions that are open for too long, and delete transactional ids that have expired."""
-        self.call_later("scan", ABORT_SCAN_MS / 1000, self._abort_overdue)
+        self._scan_ms = self.leader_time_ms() + SCAN_MS
+        self.call_later("scan", SCAN_MS / 1000, self._abort_overdue)
         try:
             coordinator, staged = self._serving()
             now_ms = self.leader_time_ms()
@@ -617,6 +636,10 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 self.log_command(staged, command, ignore_result)
         except RaftlogError as error:
             logger.debug("%s: transactions are checked for timeouts later: %s", self.name, error)
+        if self._coordinator is not None and self.staged is not None:
+            known = self.staged.transactions.values()
+            due = [self._coordinator.due_ms(each) for each in known if each.phase is Phase.ONGOING]
+            self._scan_at(min(due, default=self._scan_ms))
 
     # -- operators -------------------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from raftlog import aio
 from raftlog.client.cluster.producer_id_pool import Identity
 from raftlog.client.producer.delivery import Delivery
 from raftlog.client.producer.transaction_manager import TRANSITIONS, State
+from raftlog.config import BrokerConfig
 from raftlog.errors import (
     CommitInDoubt,
     ConfigError,
@@ -25,6 +26,7 @@ from raftlog.errors import (
 )
 from raftlog.net.rpc_transactions import EndTransactionRequest, EnlistRequest
 from raftlog.state.partition import PartitionState
+from raftlog.state.transactions import Phase
 from tests.client.transaction_kit import (
     OTHER,
     PARTITIONS,
@@ -306,6 +308,28 @@ def test_a_transaction_that_was_open_for_too_long_was_aborted() -> None:
         assert world.read() == [b"1", b"2"] * PARTITIONS
 
 
+def test_each_transaction_is_aborted_within_a_second_of_its_timeout() -> None:
+    """A short one that begins after a long one, too. Then the coordinator rests."""
+    timeouts_s = {"long": 13.0, "short": 2.0, "middle": 2.2}
+    with TransactionWorld(config=BrokerConfig(internal_partitions=1)) as world:
+
+        async def begin(name: str) -> None:
+            settings = {"transactional_id": name, "transaction_timeout_ms": int(timeouts_s[name] * 1000)}
+            txn = await world.log(name).producer(**settings).transaction().begin()
+            await (await txn.send(TOPIC, b"a", partition=0))
+
+        due = {}
+        for name in timeouts_s:
+            world.run(begin(name), node=name)
+            world.loop.kill(name)
+            due[name] = world.loop.time() + world.until_timeout(name)
+        for name in sorted(due, key=due.get):
+            world.loop.run_until(lambda name=name: world.phase(name) is not Phase.ONGOING, 60.0)
+            assert -0.01 < world.loop.time() - due[name] < 1.0, name
+        world.loop.run_for(1.0)
+        assert world.until_scan("long") > 5.0
+
+
 @pytest.mark.parametrize("early_ms", [-40, -10, 0, 10, 40])
 def test_timeout_against_commit_has_one_outcome(early_ms: int) -> None:
     """Both orders: the scan that aborts comes before or after the commit."""
@@ -317,7 +341,7 @@ def test_timeout_against_commit_has_one_outcome(early_ms: int) -> None:
                 txn = await producer.transaction().begin()
                 for partition in range(PARTITIONS):
                     await (await txn.send(TOPIC, b"a", partition=partition))
-                await asyncio.sleep(world.until_scan() - early_ms / 1000)
+                await asyncio.sleep(world.until_timeout() - early_ms / 1000)
                 try:
                     await txn.commit()
                 except TransactionTimedOut:
