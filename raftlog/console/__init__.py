@@ -52,8 +52,7 @@ from typing import TYPE_CHECKING
 from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
-    from raftlog import aio
-    from raftlog.client.log import Log
+    from raftlog import Log, aio
     from raftlog.console.server import Console
 
 

@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from raftlog.client.admin.descriptions import GroupDescription, GroupOffsetDescription
 from raftlog.client.admin.groups import GroupAdmin, ResetTo
+from raftlog.client.extension import cluster_of
 from raftlog.console.listing import OFFSET_MAX, number, page_of
 from raftlog.console.sampler import Sampler
 from raftlog.console.series import POINTS_MAX, Series
@@ -214,7 +215,7 @@ async def preview(request: web.Request) -> web.Response:
     "latest", "time" (with ``ms`` since the epoch) or "offset" (with ``partition`` and ``offset``)."""
     site = request.app[SITE]
     name, topic = request.query.get("name", ""), request.query.get("topic", "")
-    targets = await GroupAdmin(site.log._connected()).targets(topic, _target(request, topic))
+    targets = await GroupAdmin(cluster_of(site.log)).targets(topic, _target(request, topic))
     try:
         described = await site.log.describe_group(name)
     except UnknownGroup:

@@ -8,14 +8,17 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import Final
 
-from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.client.consumer.assigned_partition import AssignedPartition
-from raftlog.client.consumer.fetcher import Fetcher
+from raftlog.client.extension import (
+    OFFSET_EARLIEST,
+    OFFSET_LATEST,
+    AssignedPartition,
+    ClusterClient,
+    Fetcher,
+    PartitionView,
+)
 from raftlog.config import ConsumerConfig
 from raftlog.console.record_rows import Row, find_rows
 from raftlog.errors import LogTruncated, OffsetOutOfRange
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.search import Filter
 
 ROWS_MAX: Final = 50

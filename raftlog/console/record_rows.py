@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftlog.client.consumer.assigned_partition import Aborted, is_hidden
+from raftlog.client.extension import Aborted, is_hidden
 from raftlog.errors import CorruptBatch
 from raftlog.record.batch import BatchHeader, Compression
 from raftlog.record.codec import decode_batch, uncompressed

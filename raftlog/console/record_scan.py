@@ -21,21 +21,23 @@ from functools import partial
 from heapq import heapify, heappop, heapreplace
 from typing import Final
 
-from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.client.consumer.assigned_partition import Aborted, end_of
-from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
-from raftlog.console.record_rows import MARKERS, Found, Row, find_rows
-from raftlog.errors import OffsetOutOfRange, RaftlogError
-from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import (
+from raftlog.client.extension import (
+    LOOKUP_TIMEOUT_S,
     OFFSET_EARLIEST,
     OFFSET_LATEST,
     READ_COMMITTED,
     READ_UNCOMMITTED,
+    Aborted,
+    ClusterClient,
     FetchPartition,
     FetchRequest,
+    OffsetFinder,
+    PartitionView,
+    RpcConnection,
+    end_of,
 )
+from raftlog.console.record_rows import MARKERS, Found, Row, find_rows
+from raftlog.errors import OffsetOutOfRange, RaftlogError
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, iter_frames
 from raftlog.record.search import Filter

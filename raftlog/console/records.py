@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from aiohttp import web
 
-from raftlog.client.cluster.cluster_client import partition_of
-from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.client.extension import READ_UNCOMMITTED, OffsetFinder, cluster_of, partition_of
 from raftlog.console.listing import flag, number, parse_number
 from raftlog.console.record_follow import follow
 from raftlog.console.record_rows import data_of, record_at
@@ -26,11 +25,10 @@ from raftlog.console.record_scan import Scan
 from raftlog.console.site import SITE, Site, answer
 from raftlog.errors import ConfigError, OffsetOutOfRange, RaftlogError
 from raftlog.names import validate_topic_name
-from raftlog.net.rpc import READ_UNCOMMITTED
 from raftlog.record.search import Filter, Pattern, encode_pattern, parse_pattern
 
 if TYPE_CHECKING:
-    from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
+    from raftlog.client.extension import PartitionView, TopicView
     from raftlog.console.record_rows import Row
     from raftlog.record.types import Record
 
@@ -68,7 +66,7 @@ async def records(request: web.Request) -> web.StreamResponse:
             raise ConfigError("this search was too long ago to go on with: start it again")
     else:
         views, wanted, hidden = await _partitions(site, query), _filter(query), flag(request, "hidden")
-        cluster, begin = site.log._connected(), query.get("from", "end")
+        cluster, begin = cluster_of(site.log), query.get("from", "end")
         if flag(request, "follow"):
             return await _stream(request, _following(follow(cluster, views, wanted, hidden, _SEARCHER)))
         order = query.get("order", "newest" if begin == "end" else "oldest")
@@ -109,7 +107,7 @@ async def _record(request: web.Request) -> Record:
     partition = parse_number(query.get("partitions", ""), "partitions")
     offset = parse_number(query.get("offset", ""), "offset")
     view = partition_of(await _topic(site, query), partition)
-    frames, _ = await OffsetFinder(site.log._connected(), READ_UNCOMMITTED).read_at(view, offset, 1)
+    frames, _ = await OffsetFinder(cluster_of(site.log), READ_UNCOMMITTED).read_at(view, offset, 1)
     found = record_at(frames, offset)
     if found is None:
         raise OffsetOutOfRange(f"{view} has no record at offset {offset}: it may have been deleted meanwhile")
@@ -182,7 +180,7 @@ async def _partitions(site: Site, query: Mapping[str, str]) -> Sequence[Partitio
 
 async def _topic(site: Site, query: Mapping[str, str]) -> TopicView:
     name = validate_topic_name(query.get("topic", ""))
-    return await site.log._connected().topic(name, timeout=TIMEOUT_S)
+    return await cluster_of(site.log).topic(name, timeout=TIMEOUT_S)
 
 
 def _filter(query: Mapping[str, str]) -> Filter:

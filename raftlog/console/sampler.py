@@ -16,7 +16,7 @@ from raftlog.client.admin.health import Health, judge
 from raftlog.client.admin.queues import QueueAdmin, QueueDescription
 from raftlog.client.admin.rates import Rates, broker_rates, partition_rates
 from raftlog.client.admin.topics import Admin
-from raftlog.client.cluster.coordinators import GROUPS_TOPIC
+from raftlog.client.extension import GROUPS_TOPIC, cluster_of
 from raftlog.console.series import Series
 from raftlog.errors import RaftlogError
 
@@ -151,7 +151,7 @@ class Sampler:
         return self.latest
 
     async def _look(self) -> None:
-        client = self._log._connected()
+        client = cluster_of(self._log)
         cluster, described = await Admin(client).survey(TIMEOUT_S)
         groups = await self._groups(GroupAdmin(client), cluster, described)
         queues = await QueueAdmin(client).survey(cluster, TIMEOUT_S)

@@ -28,7 +28,7 @@ from raftlog.console.site import SITE, Site
 from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
 
 PAGES: Final = (overview, topics, records, groups, queues, transactions)
 """The modules that answer the pages' questions. Each has its ``routes``."""
