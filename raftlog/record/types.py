@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Final, Generic, NamedTuple, TypeAlias
 
 import msgspec
+
+from raftlog.record.value_types import MaybeNone, RecordT
 
 Headers: TypeAlias = tuple[tuple[str, bytes | None], ...]
 
@@ -21,12 +23,12 @@ class TopicPartition(NamedTuple):
     partition: int
 
 
-class Record(msgspec.Struct, frozen=True, gc=False):
+class Record(msgspec.Struct, Generic[RecordT], frozen=True, gc=False):
     """One record as a consumer returns it.
 
     ``key`` and ``value`` are the bytes in the log, or None. If the consumer has a deserializer, ``value`` is
-    its result. Records are not tracked by the garbage collector: a value exists before its record, so it
-    cannot refer back to it.
+    its result: annotate ``Record[bytes]`` or ``Record[Order]``. Records are not tracked by the garbage
+    collector: a value exists before its record, so it cannot refer back to it.
     """
 
     topic: str
@@ -37,7 +39,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     (``message_timestamp_type``); -1 if a foreign producer set none. Producers may set any number, for example
     microseconds by mistake."""
     key: bytes | None
-    value: Any
+    value: RecordT | MaybeNone
     headers: Headers = ()
 
     @property
