@@ -25,6 +25,7 @@ from typing import Final, TypeVar
 from raftlog.archive.bucket import Found
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, RaftlogError
 from raftlog.record.frame import Buffer
+from raftlog.storage.portable_calls import sync
 
 T = TypeVar("T")
 
@@ -109,7 +110,7 @@ class FolderBucket:
             ) as file:
                 file.writelines(parts)
                 file.flush()
-                os.fsync(file.fileno())
+                sync(file.fileno())
                 self._clock_s = os.fstat(file.fileno()).st_mtime - time.monotonic()
             give_name(unfinished, path)
         except OSError as error:
@@ -122,7 +123,7 @@ class FolderBucket:
                 unfinished.unlink()
         folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(folder)
+            sync(folder)
         finally:
             os.close(folder)
 

@@ -8,12 +8,13 @@ loses its name at once, and its space little by little.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
+
+from raftlog.storage.portable_calls import is_open_once
 
 STEP_BYTES: Final = 1 << 20
 _PAUSES: Final = 2
@@ -45,15 +46,7 @@ def remove_file(path: Path, is_urgent: Callable[[], bool]) -> None:
 def _is_unused(fd: int) -> bool:
     """Whether nobody else can read the file: under another name, as in a backup of hard links, or because it
     is open, for a read that has begun before."""
-    if os.fstat(fd).st_nlink:
-        return False
-    try:
-        # A write lease is only given on a file that is open once (fcntl(2), "Leases").
-        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except OSError:
-        return False
-    return True
+    return not os.fstat(fd).st_nlink and is_open_once(fd)
 
 
 def _free_in_steps(fd: int, is_urgent: Callable[[], bool]) -> None:

@@ -18,6 +18,7 @@ from typing import Final
 
 from raftlog.errors import DataDirLocked, RaftlogError, StorageFailed, StorageFull
 from raftlog.record.frame import Buffer
+from raftlog.storage import portable_calls
 from raftlog.storage.disk import Write
 from raftlog.storage.removal import remove_file
 
@@ -86,7 +87,7 @@ def write_all(
 
 def _sync_data(fd: int, path: str) -> None:
     try:
-        os.fdatasync(fd)
+        portable_calls.sync_data(fd)
     except OSError as error:
         raise _sync_error(error, path) from error
 
@@ -108,15 +109,12 @@ def begin_write_back(writes: Sequence[Write], fds: Sequence[int]) -> None:
     """Have the device take what was written, so that a later sync finds little to do."""
     for write, fd in zip(writes, fds, strict=True):
         # Linux begins to write these pages back, because it can only drop clean ones.
-        with contextlib.suppress(OSError):
-            size = sum(map(len, write.buffers))
-            os.posix_fadvise(fd, write.position, size, os.POSIX_FADV_DONTNEED)
+        portable_calls.drop_pages(fd, write.position, sum(map(len, write.buffers)))
 
 
 def _forget_pages(fd: int) -> None:
     """After a failed sync: drop the file's pages, so that reads return what is on the device."""
-    with contextlib.suppress(OSError):
-        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+    portable_calls.drop_pages(fd)
 
 
 def _pwritev(fd: int, buffers: Sequence[Buffer], position: int) -> None:
@@ -163,7 +161,7 @@ def read_file(root: Path, path: str) -> bytes:
 def _sync_folder(folder: Path) -> None:
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(fd)
+        portable_calls.sync(fd)
     except OSError as error:
         raise _sync_error(error, str(folder)) from error
     finally:
@@ -199,9 +197,9 @@ def open_file(root: Path, path: str, create: bool, allocate: int) -> int:
             created = True
         try:
             if allocate > os.fstat(fd).st_size:
-                os.posix_fallocate(fd, 0, allocate)
+                portable_calls.allocate(fd, allocate)
                 try:
-                    os.fsync(fd)
+                    portable_calls.sync(fd)
                 except OSError as error:
                     if created:
                         raise  # the next try makes a new file
@@ -221,7 +219,7 @@ def truncate(fd: int, path: str, size: int) -> None:
     with _storage_errors(path):
         os.ftruncate(fd, size)
         try:
-            os.fsync(fd)
+            portable_calls.sync(fd)
         except OSError as error:
             _forget_pages(fd)
             raise _sync_error(error, path) from error
@@ -237,7 +235,7 @@ def replace_file(root: Path, path: str, data: bytes) -> None:
             fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, _FILE_MODE)
             try:
                 _pwritev(fd, [data], 0)
-                os.fsync(fd)
+                portable_calls.sync(fd)
             finally:
                 os.close(fd)
             os.replace(aside, full)
