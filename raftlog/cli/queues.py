@@ -42,7 +42,7 @@ def list_queues(
     quiet: QuietOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List the queues: how many tasks wait and run, and how many processes take them."""
+    """List the queues: how many tasks wait, run and are dead, and how many processes take them."""
     with connected(ctx, cluster) as log:
         queues = log.describe_queues()
     if quiet:
@@ -51,9 +51,9 @@ def list_queues(
     if as_json:
         print_json(queues)
         return
-    right = frozenset({"waiting", "running", "delayed", "failed", "oldest", "workers"})
+    right = frozenset({"waiting", "running", "delayed", "failed", "dead", "oldest", "workers"})
     rows = Table(
-        *("topic", "group", "waiting", "running", "delayed", "failed", "oldest", "workers"),
+        *("topic", "group", "waiting", "running", "delayed", "failed", "dead", "oldest", "workers"),
         right=right,
         names=("topic", "group"),
         spare=("failed", "delayed"),
@@ -66,6 +66,7 @@ def list_queues(
             str(each.running),
             str(each.delayed),
             str(each.failed),
+            "?" if each.dead is None else str(each.dead),
             _age(each.oldest_s),
             str(len(each.workers)),
         )
@@ -106,6 +107,8 @@ def _print_queue(queue: QueueDescription) -> None:
     facts = [f"{queue.size:,} tasks are not finished"]
     if queue.oldest_s is not None:
         facts.append(f"the oldest is there for {_age(queue.oldest_s)}")
+    if queue.dead:
+        facts.append(f"[yellow]{queue.dead:,} dead letter{'s' * (queue.dead > 1)}[/yellow]")
     if not queue.workers:
         facts.append("no workers")
     name = f"queue [bold]{escape(queue.topic)}[/bold] of group {escape(queue.group)}"
@@ -201,7 +204,8 @@ def revive(
 def _revive_without_queues(log: Log, topic: str, source: str | None) -> int:
     """Below feature level 6 there are no queues, but dead letters of ``log.process``. A consumer group takes
     all of them, and its offsets go on counting after the upgrade."""
-    from raftlog.client.processing.dead_letters import revive_group, revived, topic_for
+    from raftlog.client.processing.dead_letters import revived, topic_for
+    from raftlog.record.task_records import revive_group
 
     with log.process(source or topic_for(topic), topic, revive_group(topic), revived, until="end") as work:
         return work.wait().records_out

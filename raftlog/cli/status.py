@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from raftlog.client.admin.health import Health
     from raftlog.client.admin.queues import QueueDescription
     from raftlog.client.admin.rates import Rates
+    from raftlog.client.admin.replicas import ReplicaDescription
 
 INTERVAL_S: Final = 2.0
 _INTERVAL_MIN_S: Final = 0.1
@@ -63,8 +64,8 @@ def status(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Say whether all is well and, if not, what to do; then show brokers, and each partition's leader, term
-    and commit position."""
+    """Say whether all is well and, if not, what to do; then show brokers, each partition's leader, term
+    and commit position, and how far and why replicas are behind."""
     if seconds is not None and not watch:
         raise typer.BadParameter("only --watch takes SECONDS")
     with connected(ctx, cluster, explain=False) as log:
@@ -163,6 +164,9 @@ class Look:
         if self.topics:
             yield ""
             yield partitions_table(self.topics, None if self.brokers is None else self.partitions)
+        if (lagging := replicas_table(self.topics, self.cluster)) is not None:
+            yield ""
+            yield lagging
         yield ""
         yield _summary(self)
 
@@ -315,6 +319,40 @@ def partitions_table(
                 cells.insert(-1, _dirty(partition) if is_compacted(topic.config) else "")
             rows.add_row(*cells)
     return rows
+
+
+def replicas_table(topics: list[TopicDescription], cluster: ClusterDescription | None = None) -> Table | None:
+    """Make the table of the replicas that neither lead nor are in sync, also of the cluster's own partitions;
+    None: there are none. Replicas of which the same is said share a row."""
+    from rich.markup import escape
+
+    every = [*topics, *(cluster.internal if cluster else ())]
+    partitions = [(f"{topic.name}[{each.index}]", each) for topic in every for each in topic.partitions]
+    if cluster is not None and cluster.metadata is not None:
+        partitions.append(("metadata", cluster.metadata))
+    alike: dict[tuple[str, ...], list[str]] = {}
+    for name, partition in partitions:
+        for each in partition.replica_states:
+            if not each.is_well:
+                cells = str(each.broker), each.state, _how_far(each), each.reason
+                alike.setdefault(cells, []).append(name)
+    if not alike:
+        return None
+    rows = Table(
+        "replica of", "broker", "state", "behind by", "reason", right=_NUMBERS, names=("replica of",)
+    )
+    for (broker, state, lag, reason), names in alike.items():
+        more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+        rows.add_row(escape(names[0]) + more, broker, f"[yellow]{state}[/yellow]", lag, escape(reason))
+    return rows
+
+
+def _how_far(replica: ReplicaDescription) -> str:
+    if replica.lag:
+        return f"{replica.lag:,} offset{'s' * (replica.lag > 1)}"
+    if replica.lag_entries:
+        return f"{replica.lag_entries:,} {'entry' if replica.lag_entries == 1 else 'entries'}"
+    return "?" if replica.lag is None and replica.lag_entries is None else "0"
 
 
 def _dirty(partition: PartitionDescription) -> str:

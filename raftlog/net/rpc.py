@@ -7,6 +7,7 @@ arrays. New fields are added at the end with defaults, so that messages of older
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar
 
 import msgspec
@@ -397,6 +398,29 @@ AMNESIAC: Final = "waits for a leader before it votes: a reboot may have lost it
 """The fault of a replica with ``flush="interval"`` whose machine went down."""
 
 
+UNREACHABLE: Final = "unreachable"
+PROBING: Final = "probing"
+SNAPSHOT_WAITS: Final = "snapshot waits"
+SNAPSHOT: Final = "snapshot"
+READING: Final = "reading"
+SENDING: Final = "sending"
+"""What a leader does about a follower that is behind."""
+
+
+class FollowerRow(Struct, frozen=True):
+    """A follower that is behind, as its leader sees it."""
+
+    broker: int
+    state: str
+    behind: int
+    """Committed entries that it has not acknowledged; -1: it has acknowledged nothing to this leader."""
+    is_new: bool = False
+    """It does not vote yet."""
+    in_flight_bytes: int = 0
+    snapshot_sent: int = 0
+    snapshot_bytes: int = 0
+
+
 class ReplicaRow(Struct, frozen=True):
     """One replica as its own broker sees it."""
 
@@ -431,6 +455,8 @@ class ReplicaRow(Struct, frozen=True):
     missing: list[tuple[int, int]] = []
     """(first offset, the one after the last) of records that are damaged or lost here and that no other
     replica has."""
+    followers: Sequence[FollowerRow] = ()
+    """On a leader: those of ``lagging``."""
 
 
 class BrokerStatusResponse(Struct, frozen=True):
@@ -468,6 +494,10 @@ class BrokerStatusResponse(Struct, frozen=True):
     """So long ago the cluster last said there that it runs; -1: unknown."""
     knows_no_cut: bool = False
     """It has had part in none since its start, from which ``unsaved_s`` counts then."""
+    disk_wait_ms: int = 0
+    """How long its oldest append has waited for the disk."""
+    controller_silent_s: int = -1
+    """So long ago a controller last asked it anything; -1: none has."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

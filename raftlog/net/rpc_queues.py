@@ -272,11 +272,23 @@ class QueueRow(Struct, frozen=True):
     """There are so many gaps between finished tasks that only the oldest ones are given out."""
     idle_ms: int = 0
     """How long this leader has had no worker of the queue; 0: it has some."""
+    dead_partitions: int = -1
+    """How many partitions the topic of its dead letters has; 0: there is none; -1: unknown."""
+
+
+class DeadLettersRow(Struct, frozen=True):
+    """The dead letters of the topic ``topic_id`` in one partition of the topic ``letters_id``."""
+
+    topic_id: bytes
+    letters_id: bytes
+    partition: int
+    count: int
 
 
 class DescribeQueuesResponse(Struct, frozen=True):
     queues: list[QueueRow]
     tasks: Sequence[TaskRow] = ()
+    dead: Sequence[DeadLettersRow] = ()
 
 
 class DescribeQueuesRequest(Request[DescribeQueuesResponse], frozen=True):
@@ -290,6 +302,8 @@ class DescribeQueuesRequest(Request[DescribeQueuesResponse], frozen=True):
     """(partition, offset) of single tasks of the only topic and group."""
     names_only: bool = False
     """One row for each topic and group is enough, and of it only the names count."""
+    counts_dead: bool = False
+    """Count the dead letters of these topics, too."""
 
     api = 86
     response = DescribeQueuesResponse

@@ -18,6 +18,10 @@ OWN_ID_EPOCH: Final = 0x7A5C
 """A task with such an id is the only batch of a producer with this epoch, whose id follows from the task's.
 So a partition knows it again as it knows any batch that is sent twice."""
 
+DEAD_ENDING: Final = ".dead"
+"""Of the topic with the dead letters of another one, unless somebody names one."""
+REVIVE_ENDING: Final = ".revive"
+"""Of the group whose queue, on a topic of dead letters, notes which of them were retried or removed."""
 RESULTS_ENDING: Final = ".results"
 STATE_HEADER: Final = "task.state"
 TOPIC_HEADER: Final = "task.topic"
@@ -47,3 +51,8 @@ def priority_of(headers: Headers) -> int:
 def result_key(partition: int, offset: int) -> bytes:
     """The key of a task's result."""
     return b"%d-%d" % (partition, offset)
+
+
+def revive_group(topic: str) -> str:
+    """The group that notes which dead letters of a queue were retried or removed."""
+    return topic[:200] + REVIVE_ENDING

@@ -198,6 +198,12 @@ QUEUE_FAILED = Metric(
     "Attempts that failed, by reason: error (the worker says so), worker (it is gone) or time (the limit).",
     ("topic", "group", "reason"),
 )
+DEAD_LETTERS = Metric(
+    "raftlog_dead_letters",
+    Kind.GAUGE,
+    "Tasks and records of a topic that have failed for good, and were neither retried nor removed.",
+    ("topic",),
+)
 MEMORY = Metric(
     "raftlog_memory_bytes",
     Kind.GAUGE,
@@ -256,7 +262,7 @@ BROKER_METRICS: Final = (
     *(JOURNAL_BYTES, JOURNAL_AGE, UNCOMMITTED, REQUEST_BYTES, WAITING_FETCHES, CONNECTIONS),
     *(OPEN_TRANSACTIONS, GROUP_LAG, MEMORY, DISK_FREE, STORAGE_FAULT, REFUSALS, FAILED_LOGINS, THROTTLED),
     *(ARCHIVED_BYTES, ARCHIVE_READ_BYTES, ARCHIVE_ERRORS, QUEUE_TASKS, QUEUE_FINISHED, QUEUE_FAILED),
-    *(ARCHIVE_AGE, ARCHIVE_CUT_KNOWN, ARCHIVE_HOLD, ARCHIVE_MISSING, ARCHIVE_REWRITTEN),
+    *(ARCHIVE_AGE, ARCHIVE_CUT_KNOWN, ARCHIVE_HOLD, ARCHIVE_MISSING, ARCHIVE_REWRITTEN, DEAD_LETTERS),
 )
 CLUSTER_METRICS: Final = (OFFLINE, PARTITIONS, BROKERS, MOVES, OBSERVATION_AGE)
 

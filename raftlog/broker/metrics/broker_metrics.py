@@ -18,7 +18,7 @@ from raftlog.broker.metrics.group_lag import GroupLag
 from raftlog.broker.partitions.assigned_replica import AssignedReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.replica import Replica
-from raftlog.broker.requests.status import out_of_service_rows
+from raftlog.broker.requests.status import disk_wait_s, out_of_service_rows
 from raftlog.errors import RaftlogError
 from raftlog.raft.quorum import voter_ids
 from raftlog.raft.types import Role
@@ -45,6 +45,7 @@ class BrokerSampler:
         self._syncs = syncs
         self._series_max = series_max
         self._group_lag = GroupLag(broker, broker.replicas)
+        self._dead: Counter[str] = Counter()
         self._free_bytes: int | None = None
         self._committed: dict[int, int] = {}
         """Replica id -> commit index at the last sample, of replicas that led."""
@@ -52,8 +53,9 @@ class BrokerSampler:
         """Replicas that knew no leader at the last sample."""
 
     async def refresh(self) -> None:
-        """Update what takes I/O: the lag of consumer groups, and the free space of the disk."""
+        """Update what takes I/O: the lag of consumer groups, dead letters, and the free space of the disk."""
         await self._group_lag.refresh()
+        await self._count_dead_letters()
         try:
             self._free_bytes = await self._broker.free_bytes()
         except (RaftlogError, OSError):
@@ -172,6 +174,17 @@ class BrokerSampler:
 
     # -- queues of tasks -------------------------------------------------------------------------------------
 
+    async def _count_dead_letters(self) -> None:
+        broker, dead = self._broker, Counter[str]()
+        led = broker.dead_letters.find(broker.image, broker.replicas)
+        counts = await asyncio.gather(*(broker.dead_letters.count(broker.image, *each) for each in led))
+        for (topic, _), count in zip(led, counts, strict=True):
+            dead[topic.name] += count or 0
+        for (topic, _), count in zip(led, counts, strict=True):
+            if count is None:  # an alert must not end because a coordinator is away
+                dead[topic.name] = max(dead[topic.name], self._dead[topic.name])
+        self._dead = dead
+
     def _queues(self) -> Iterator[Sample]:
         tasks: Counter[tuple[str, str, str]] = Counter()
         for replica in self._broker.replicas:
@@ -181,6 +194,8 @@ class BrokerSampler:
                         tasks[replica.log.spec.topic, group, state] += count
         for tags, count in tasks.items():
             yield Sample(c.QUEUE_TASKS, (count,), tags)
+        for name, count in self._dead.items():
+            yield Sample(c.DEAD_LETTERS, (count,), (name,))
         for topic_id, group, ended in self._broker.queues.ended():
             topic = self._broker.image.topic_by_id(topic_id)
             if topic is not None:
@@ -193,10 +208,8 @@ class BrokerSampler:
     def _pending_work(self) -> Iterator[Sample]:
         broker = self._broker
         store, server = broker.store, broker.server
-        since = store.oldest_pending_since
-        age = 0.0 if since is None else max(asyncio.get_running_loop().time() - since, 0.0)
         yield Sample(c.JOURNAL_BYTES, (store.pending_bytes,))
-        yield Sample(c.JOURNAL_AGE, (age,))
+        yield Sample(c.JOURNAL_AGE, (disk_wait_s(broker),))
         yield Sample(c.STORAGE_FAULT, (int(store.fault is not None),))
         yield Sample(c.REQUEST_BYTES, (server.in_flight_bytes,))
         yield Sample(c.MEMORY, (resident_bytes(),), ("process",))

@@ -48,6 +48,7 @@ class ControllerRequests:
     def __init__(self, broker: Host, describe: Callable[[], BrokerRow]) -> None:
         self._broker = broker
         self._describe = describe
+        self._asked_at: float | None = None
         self._free_bytes: int | None = None
         self._measuring: asyncio.Task[None] | None = None
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
@@ -55,7 +56,13 @@ class ControllerRequests:
             ReportRequest: self._get_report,
         }
 
+    @property
+    def silent_s(self) -> int:
+        """Seconds since a controller last asked this broker; -1: none has."""
+        return -1 if self._asked_at is None else int(asyncio.get_running_loop().time() - self._asked_at)
+
     def _get_image(self, request: ImageRequest, payload: memoryview, reply: Reply) -> None:
+        self._asked_at = asyncio.get_running_loop().time()
         broker = self._broker
         replica, image = broker.metadata.replica, broker.image
         replica.check_leading()
@@ -76,6 +83,7 @@ class ControllerRequests:
         reply.ok(ImageResponse(image.applied_index, heard, voters, node.term, entries is not None), changes)
 
     def _get_report(self, request: ReportRequest, payload: memoryview, reply: Reply) -> None:
+        self._asked_at = asyncio.get_running_loop().time()
         broker = self._broker
         if self._measuring is None or self._measuring.done():
             self._measuring = broker.spawn(self._measure())

@@ -31,7 +31,13 @@ from raftlog.broker.requests.replies import answer, answer_with, failing
 from raftlog.broker.requests.request_size import check_size
 from raftlog.broker.requests.schedule_requests import ScheduleRequests
 from raftlog.broker.requests.security_requests import SecurityRequests
-from raftlog.broker.requests.status import broker_row, broker_rows, out_of_service_rows, replica_row
+from raftlog.broker.requests.status import (
+    broker_row,
+    broker_rows,
+    disk_wait_s,
+    out_of_service_rows,
+    replica_row,
+)
 from raftlog.errors import Busy, ConfigError, ProtocolError, RaftlogError
 from raftlog.net import rpc
 from raftlog.net.rpc_archive import (
@@ -110,7 +116,8 @@ class RequestDispatcher:
         self._coordination = CoordinatorRequests(broker)
         self._handlers |= self._coordination.handlers
         self._handlers |= AdminRequests(broker).handlers
-        self._handlers |= ControllerRequests(broker, partial(broker_row, broker)).handlers
+        self._controller = ControllerRequests(broker, partial(broker_row, broker))
+        self._handlers |= self._controller.handlers
         self._handlers |= SecurityRequests(broker).handlers
         self._handlers |= QueueRequests(broker).handlers
         self._handlers |= ScheduleRequests(
@@ -502,29 +509,37 @@ class RequestDispatcher:
         broker = self._broker
         totals = broker.counters.totals()
         version, since = software_version(), broker.started_ms
-        return rpc.BrokerStatusResponse(broker_row(broker), rows, broker.client_ids(), version, since, totals)
+        fault = broker.store.fault
+        return rpc.BrokerStatusResponse(
+            broker_row(broker),
+            rows,
+            broker.client_ids(),
+            version,
+            since,
+            totals,
+            storage_fault="" if fault is None else f"{type(fault).__name__}: {fault}",
+            disk_wait_ms=int(disk_wait_s(broker) * 1000),
+            controller_silent_s=self._controller.silent_s,
+        )
 
     async def _reply_with_everything(self, reply: Reply) -> None:
-        """Describe all replicas, and the disk's fault and free space. If the disk stalls, answer without the
-        latter."""
+        """Describe all replicas, and the disk's free space. If the disk stalls, answer without the latter."""
         rows = []
         for number, replica in enumerate(list(self._broker.replicas), 1):
             if number % _ROWS_AT_ONCE == 0:
                 await asyncio.sleep(0)
             rows.append(replica_row(self._broker, replica))
         answer = self._status_of(rows + out_of_service_rows(self._broker))
-        fault, free = self._broker.store.fault, -1
+        free = -1
         with contextlib.suppress(OSError, TimeoutError):
             async with asyncio.timeout(DISK_TIMEOUT_S):
                 free = await self._broker.free_bytes()
-        fault_text = "" if fault is None else f"{type(fault).__name__}: {fault}"
         archive, tls = self._broker.archive, self._broker.server.tls
         expires_ms = 0 if tls is None else await tls.expires_ms()
         claimed_s = self._broker.cut_part.claimed_s
         reply.ok(
             msgspec.structs.replace(
                 answer,
-                storage_fault=fault_text,
                 free_bytes=free,
                 certificate_expires_ms=expires_ms,
                 archive_fault="" if archive is None else archive.fault,

@@ -362,6 +362,7 @@ def _without_positions(row: rpc.ReplicaRow) -> rpc.ReplicaRow:
         applied_index=0,
         durable_index=0,
         size_bytes=0,
+        followers=[rpc.FollowerRow(each.broker, each.state, -1) for each in row.followers],
     )
 
 
@@ -428,7 +429,8 @@ def _shown_queues(
         for row in response.queues
         if user.sees_topic_id(row.topic_id) and user.allows(DESCRIBE, Resource.GROUP, row.group_id)
     ]
-    return queues.DescribeQueuesResponse(rows, response.tasks if rows else [])
+    dead = [row for row in response.dead if all(map(user.sees_topic_id, (row.topic_id, row.letters_id)))]
+    return queues.DescribeQueuesResponse(rows, response.tasks if rows else [], dead)
 
 
 def _shown_schedules(

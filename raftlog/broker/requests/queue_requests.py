@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from raftlog.broker.broker import Broker
 from raftlog.broker.partitions import own_ids
+from raftlog.broker.partitions.dead_letter_counts import letters_of
 from raftlog.broker.partitions.deliveries import Deliveries
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.replica import Done
@@ -45,6 +46,7 @@ from raftlog.net.rpc_queues import (
     RUNNING,
     AlterQueueRequest,
     AlterQueueResponse,
+    DeadLettersRow,
     DescribeQueuesRequest,
     DescribeQueuesResponse,
     FindTaskRequest,
@@ -67,6 +69,7 @@ from raftlog.record.runs import OFFSET_MAX, Runs
 from raftlog.record.task_records import RESULTS_ENDING
 from raftlog.security.reserve import is_reserved
 from raftlog.state.command import needs_upgrade
+from raftlog.state.image import Topic
 from raftlog.state.partition import KeepProducers
 from raftlog.state.queues import QUEUES_MAX, Command, DeleteQueue, OpenQueue, QueueState, SettleWithResults
 from raftlog.state.transactions import Identity
@@ -383,7 +386,26 @@ class QueueRequests:
                 oldest_ms = -1 if request.tasks else await _age_of_oldest(replica, queue)
                 rows.append(self._row(replica, group, queue, oldest_ms))
                 tasks += await self._task_rows(replica, deliveries, asked.get(replica.log.spec.partition, ()))
-        return DescribeQueuesResponse(rows, tasks)
+        return DescribeQueuesResponse(rows, tasks, await self._dead_rows(request))
+
+    async def _dead_rows(self, request: DescribeQueuesRequest) -> list[DeadLettersRow]:
+        broker = self._broker
+
+        async def count(topic: Topic, replica: PartitionReplica) -> DeadLettersRow | None:
+            if replica.machine.queues.finishing:  # who has retried letters expects them to be gone
+                with suppress(RaftlogError):
+                    await self._catch_up(replica)
+            found, spec = await broker.dead_letters.count(broker.image, topic, replica), replica.log.spec
+            return (
+                None
+                if found is None
+                else DeadLettersRow(topic.topic_id, spec.topic_id, spec.partition, found)
+            )
+
+        if not request.counts_dead:
+            return []
+        led = broker.dead_letters.find(broker.image, broker.replicas, request.topics)
+        return [row for row in await asyncio.gather(*(count(*each) for each in led)) if row is not None]
 
     async def _catch_up(self, replica: PartitionReplica) -> None:
         """Learn what was committed before now."""
@@ -402,6 +424,8 @@ class QueueRequests:
             for worker, tasks in known.leases.items():
                 name = names.get(worker, worker)
                 workers[name] = workers.get(name, 0) + tasks.size
+        topic = self._broker.image.topic_by_id(spec.topic_id)
+        letters = None if topic is None else letters_of(self._broker.image, topic)
         return QueueRow(
             spec.topic_id,
             spec.partition,
@@ -417,6 +441,7 @@ class QueueRequests:
             queue.keeps,
             known is not None and known.is_full,
             self._broker.queues.queue(spec.topic_id, group).idle_ms(replica.led_since[0]),
+            0 if letters is None else len(letters.partitions),
         )
 
     async def _task_rows(

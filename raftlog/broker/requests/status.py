@@ -8,11 +8,13 @@ they are repaired (``hosting/replica_repair.py``) or the metadata group replaces
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from raftlog.broker.broker import Broker
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.replica import Replica
+from raftlog.net import rpc
 from raftlog.net.rpc import AMNESIAC, BrokerRow, ReplicaRow
 from raftlog.raft.progress import Progress, ProgressState
 from raftlog.raft.quorum import voter_ids
@@ -58,14 +60,18 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         start, committed, markers = replica.first_offset, replica.committed_offset, replica.markers
         if replica.settings.is_compacted:
             clean_bytes, dirty_bytes = replica.compaction.clean_bytes, replica.compaction.dirty_bytes
-    lagging = []
+    followers = []
     if node.role is Role.LEADER:
-        lagging = sorted(
-            host
-            for member, progress in node.progress.items()
-            if (host := replica.hosts.get(member)) is not None
-            and (is_behind(progress, node.commit) or not broker.peers.is_up(host))
-        )
+        for member, progress in node.progress.items():
+            host = replica.hosts.get(member)
+            if host is None:
+                continue
+            # A link that drops all packets breaks no connection: entries seem to be on their way for ever.
+            is_up = broker.peers.is_up(host) and (
+                progress.match >= node.commit or broker.liveness.is_heard(host)
+            )
+            if not is_up or is_behind(progress, node.commit):
+                followers.append(_follower_row(replica, progress, host, is_up=is_up))
     leader = replica.leader_broker
     amnesiac = AMNESIAC if node.amnesiac else ""
     return ReplicaRow(
@@ -83,14 +89,36 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         applied_index=node.applied,
         durable_index=node.durable_index,
         voters=sorted(replica.hosts[member] for member in voter_ids(node.conf) if member in replica.hosts),
-        lagging=lagging,
+        lagging=sorted(each.broker for each in followers),
         fault=str(replica.fault or broker.replica_repair.progress_of(replica.replica_id) or amnesiac),
         markers=markers,
         clean_bytes=clean_bytes,
         dirty_bytes=dirty_bytes,
         size_bytes=log.size_bytes,
         missing=log.missing_ranges(start),
+        followers=followers,
     )
+
+
+def _follower_row(replica: Replica[Any], progress: Progress, host: int, *, is_up: bool) -> rpc.FollowerRow:
+    node, snapshot = replica.node, replica.snapshot_transfer.progress_of(progress.id)
+    if not is_up or not progress.connected:
+        state = rpc.UNREACHABLE
+    elif progress.state is ProgressState.SNAPSHOT:
+        state = rpc.SNAPSHOT_WAITS if snapshot is None else rpc.SNAPSHOT
+    elif progress.state is ProgressState.PROBE:
+        state = rpc.PROBING
+    else:
+        state = rpc.READING if progress.loading else rpc.SENDING
+    behind = max(node.commit - progress.match, 0) if progress.match else -1
+    is_new = progress.id in node.conf.learners
+    return rpc.FollowerRow(host, state, behind, is_new, progress.inflight_bytes, *(snapshot or (0, 0)))
+
+
+def disk_wait_s(broker: Broker) -> float:
+    """How long the oldest append has waited for the disk; 0: none is waiting."""
+    since = broker.store.oldest_pending_since
+    return 0.0 if since is None else max(asyncio.get_running_loop().time() - since, 0.0)
 
 
 def is_behind(progress: Progress, commit: int) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from raftlog.client.admin.replicas import ReplicaDescription, describe_replicas
 from raftlog.client.cluster.leaderless import METADATA
 from raftlog.net.rpc import BrokerRow, BrokerStatusResponse, GroupOffset, GroupRow, ReplicaRow, TopicRow
 from raftlog.record.gap import GAP_OFFSETS, offsets_between
@@ -47,6 +48,8 @@ class PartitionDescription(msgspec.Struct, frozen=True):
     """Broker id -> why its replica is out of service, or does not vote."""
     missing: list[tuple[int, int]] = []
     """(first offset, the one after the last) of records that are damaged or lost and that no replica has."""
+    replica_states: list[ReplicaDescription] = []
+    """How each of ``replicas`` is, how far behind, and why; after them those that join or leave and lag."""
 
 
 class TopicDescription(msgspec.Struct, frozen=True):
@@ -193,6 +196,9 @@ class ClusterDescription(msgspec.Struct, frozen=True):
     """The Raft group that holds the cluster's metadata; None: no broker has described it."""
     internal: list[TopicDescription] = []
     """The internal topics, of groups and transactions, if they exist."""
+    controller_silent_s: int | None = None
+    """Seconds since the controller, which runs in the metadata actor, last asked a broker anything. It does
+    so every few seconds. None: no broker can say."""
 
 
 def describe_partitions(
@@ -210,17 +216,22 @@ def describe_topics(
     for status in statuses:
         for row in status.replicas:
             seen.setdefault((row.topic, row.partition), {})[status.broker.id] = row
+    answers = {status.broker.id: status for status in statuses}
     return [
-        TopicDescription(topic.name, topic.topic_id.hex(), topic.config, _describe_partitions(topic, seen))
+        TopicDescription(
+            topic.name, topic.topic_id.hex(), topic.config, _describe_partitions(topic, seen, answers)
+        )
         for topic in topics
     ]
 
 
 def _describe_partitions(
-    topic: TopicRow, seen: Mapping[tuple[str, int], dict[int, ReplicaRow]]
+    topic: TopicRow,
+    seen: Mapping[tuple[str, int], dict[int, ReplicaRow]],
+    answers: Mapping[int, BrokerStatusResponse],
 ) -> list[PartitionDescription]:
     return [
-        _describe_partition(index, each.replicas, seen.get((topic.name, index), {}))
+        _describe_partition(index, each.replicas, seen.get((topic.name, index), {}), answers)
         for index, each in enumerate(topic.partitions)
     ]
 
@@ -231,10 +242,18 @@ def describe_metadata(statuses: Sequence[BrokerStatusResponse]) -> PartitionDesc
     best = max(
         rows.values(), key=lambda row: (row.role == LEADER, row.term, row.committed_offset), default=None
     )
-    return None if best is None else _describe_partition(0, sorted(best.voters), rows)
+    answers = {status.broker.id: status for status in statuses}
+    return None if best is None else _describe_partition(0, sorted(best.voters), rows, answers)
 
 
-def _describe_partition(index: int, replicas: list[int], rows: dict[int, ReplicaRow]) -> PartitionDescription:
+def controller_silent_s(statuses: Sequence[BrokerStatusResponse]) -> int | None:
+    """See :attr:`ClusterDescription.controller_silent_s`."""
+    return min((each.controller_silent_s for each in statuses if each.controller_silent_s >= 0), default=None)
+
+
+def _describe_partition(
+    index: int, replicas: list[int], rows: dict[int, ReplicaRow], answers: Mapping[int, BrokerStatusResponse]
+) -> PartitionDescription:
     leader = max(
         (broker for broker, row in rows.items() if row.role == LEADER),
         key=lambda broker: rows[broker].term,
@@ -259,6 +278,7 @@ def _describe_partition(index: int, replicas: list[int], rows: dict[int, Replica
         size_bytes=0 if best is None else best.size_bytes,
         faults={broker: rows[broker].fault for broker in replicas if broker in rows and rows[broker].fault},
         missing=[] if best is None else best.missing,
+        replica_states=describe_replicas(replicas, leader, rows, answers),
     )
 
 

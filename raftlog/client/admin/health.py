@@ -22,11 +22,12 @@ from raftlog.client.admin.descriptions import (
     TopicDescription,
 )
 from raftlog.client.admin.groups import GroupAdmin
-from raftlog.client.admin.queues import REVIVE_ENDING, QueueAdmin, QueueDescription
+from raftlog.client.admin.queues import QueueAdmin, QueueDescription
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.leaderless import CAUSE, RECOVER, consent, lost_power
 from raftlog.client.cluster.process_client import Connects
 from raftlog.errors import RaftlogError
+from raftlog.record.task_records import REVIVE_ENDING
 from raftlog.telemetry.visible import shell_command, visible
 
 LAG_MAX: Final = 100_000
@@ -40,6 +41,8 @@ IDLE_S_MAX: Final = 600
 UNSAVED_MAX_S: Final = 60
 """When the archive lacks more than what was acknowledged in this time, that is a problem."""
 UNSAVED_FAILING_S: Final = 600
+CONTROLLER_SILENT_MAX_S: Final = 30
+"""The controller looks at the brokers every two seconds, and Ray restarts its actor within a few."""
 _NAMED_MAX: Final = 3
 """A sentence names so many partitions or brokers, and counts the others."""
 _GROUPS_AT_ONCE: Final = 16
@@ -52,7 +55,7 @@ class Problem(msgspec.Struct, frozen=True):
 
     kind: str
     """"metadata", "power", "damaged", "unwritable", "disk", "missing", "room", "lost", "drain", "behind",
-    "certificate", "archive", "lag" or "queue"."""
+    "controller", "certificate", "archive", "lag", "queue" or "dead"."""
     severity: Severity
     """"failing": something cannot be written or changed. "attention": everything works, but may not for
     long."""
@@ -97,7 +100,7 @@ def judge(
         lag_max: how many records a group may be behind.
         queues: what ``log.describe_queues()`` returns.
     """
-    every = [*topics, *cluster.internal]
+    every, queues = [*topics, *cluster.internal], list(queues)
     found = [
         *_metadata(cluster),
         *_powerless(topics, cluster.name),
@@ -105,13 +108,15 @@ def judge(
         *_unwritable(cluster, every),
         *_disks(cluster, every),
         *_missing(every, cluster.name),
+        *_controller(cluster),
         *_lost(cluster),
         *_drains(cluster, topics),
-        *_behind(every),
+        *_behind(every, cluster.name),
         *certificates(cluster),
         *archive_problems(cluster),
         *_lags(groups, lag_max, cluster.name),
         *_queues(queues, cluster.name),
+        *_dead_letters(queues, cluster.name),
     ]
     found.sort(key=lambda problem: problem.severity != "failing")
     return Health(found, _summary(found, cluster, every)) if found else Health(found)
@@ -128,12 +133,12 @@ def _summary(
     if kind in _OF_MISSING_BROKERS:
         same = [each for each in problems if each.kind in _OF_MISSING_BROKERS]
         text = str(same[0]) if len(same) == 1 else _missing_brokers(same, cluster, topics)
-    elif kind in ("damaged", "missing", "certificate", "archive"):
-        same = [problems[0]]
-        text = str(same[0])
-    else:
+    elif kind in ("disk", "room"):
         same = [each for each in problems if each.kind == kind]
         text = str(same[0]) if len(same) == 1 else _several_disks(same, cluster, topics)
+    else:
+        same = [problems[0]]
+        text = str(same[0])
     others = len(problems) - len(same)
     return f"{text}; {_count(others, 'more problem')}" if others else text
 
@@ -403,6 +408,20 @@ def _archive_losses(cluster: ClusterDescription) -> Iterator[Problem]:
         yield Problem("archive", "attention", what, do)
 
 
+def _controller(cluster: ClusterDescription) -> Iterator[Problem]:
+    """Without a leader of the metadata it has nobody to ask, which is a problem of its own."""
+    silent_s, metadata = cluster.controller_silent_s or 0, cluster.metadata
+    if silent_s > CONTROLLER_SILENT_MAX_S and metadata is not None and metadata.leader is not None:
+        start = shell_command("raftlog start", cluster=_named(cluster.name))
+        yield Problem(
+            "controller",
+            "attention",
+            f"the metadata actor has been silent for {silent_s:,} s, so brokers that fail are neither "
+            "restarted nor replaced",
+            f"check Ray's head node; {start} starts the actor if it is gone",
+        )
+
+
 def _lost(cluster: ClusterDescription) -> Iterator[Problem]:
     lost = _lost_brokers(cluster)
     if lost:
@@ -436,7 +455,7 @@ def _drains(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> 
         )
 
 
-def _behind(topics: Sequence[TopicDescription]) -> Iterator[Problem]:
+def _behind(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Problem]:
     behind = {
         f"{topic.name}[{each.index}]": each
         for topic in topics
@@ -445,11 +464,13 @@ def _behind(topics: Sequence[TopicDescription]) -> Iterator[Problem]:
     }
     if behind:
         brokers = sorted({broker for each in behind.values() for broker in each.lagging})
+        status = shell_command("raftlog status", cluster=_named(cluster))
         yield Problem(
             "behind",
             "attention",
             f"{_listed(behind)} {_are(len(behind))} under-replicated",
-            f"the replicas on {_brokers(brokers)} catch up by themselves as soon as they can",
+            f"the replicas on {_brokers(brokers)} catch up by themselves as soon as they can; {status} says "
+            "why they lag",
         )
 
 
@@ -500,6 +521,18 @@ def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Ite
                 + (", and retention spares them" if each.keeps else ""),
                 f"start workers, or {delete} if nobody needs them",
             )
+
+
+def _dead_letters(queues: Iterable[QueueDescription], cluster: str) -> Iterator[Problem]:
+    """The groups of a topic share its dead letters."""
+    for topic, count in {each.topic: each.dead for each in queues if each.dead}.items():
+        look = shell_command("raftlog dead-letters list", topic, cluster=_named(cluster))
+        yield Problem(
+            "dead",
+            "attention",
+            f"queue {visible(topic)} has {_count(count, 'dead letter')}",
+            f"{look} says why; then retry or remove them",
+        )
 
 
 # -- words ---------------------------------------------------------------------------------------------------

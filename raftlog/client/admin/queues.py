@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, ClassVar, Final, Literal
 
 import msgspec
 
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 
 WORKERS: Final = "workers"
 """The group of a queue, unless somebody names another one."""
-REVIVE_ENDING: Final = ".revive"
-"""Of the group whose queue, on a topic of dead letters, notes which of them were retried or removed."""
 
 
 class QueuePartitionDescription(msgspec.Struct, frozen=True):
@@ -69,6 +67,11 @@ class QueueDescription(msgspec.Struct, frozen=True):
     partitions: list[QueuePartitionDescription]
     keeps: bool = True
     """Retention spares its tasks that are not finished."""
+    dead: int | None = None
+    """Tasks that have failed for good, and were neither retried nor removed: the dead letters in
+    ``<topic>.dead``, which all groups of the topic share. Of many megabytes of letters it is an estimate
+    until their leader has read them. None: that leader does not answer or runs an older release, or the user
+    may not see the letters."""
 
     @property
     def size(self) -> int:
@@ -79,6 +82,8 @@ class QueueDescription(msgspec.Struct, frozen=True):
 class QueueMethods(ClusterMethods):
     """What a Log can do with queues of tasks, besides using them."""
 
+    _counts_dead: ClassVar[bool] = True
+
     async def describe_queues(self, topic: str | None = None) -> list[QueueDescription]:
         """Ask the brokers for all queues, by topic and group.
 
@@ -88,28 +93,31 @@ class QueueMethods(ClusterMethods):
         Raises:
             UnknownTopic, ConnectionLost, RequestTimeout.
         """
-        return await self._describe_queues(topic, None, REQUEST_TIMEOUT_S)
+        return await self._describe_queues(topic, None, REQUEST_TIMEOUT_S, counts_dead=self._counts_dead)
 
     async def _describe_queues(
-        self, topic: str | None, brokers: Iterable[int] | None, timeout: float
+        self, topic: str | None, brokers: Iterable[int] | None, timeout: float, *, counts_dead: bool
     ) -> list[QueueDescription]:
         if topic is None:
             rows = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
             names = {row.topic_id: row.name for row in rows if not row.internal}
-            request = DescribeQueuesRequest()
+            request = DescribeQueuesRequest(counts_dead=counts_dead)
         else:
             view = await self._cluster.topic(topic, timeout=CALL_TIMEOUT_S)
             names = {view.topic_id: view.name}
-            request = DescribeQueuesRequest([view.topic_id])
+            request = DescribeQueuesRequest([view.topic_id], counts_dead=counts_dead)
         if brokers is None:
             brokers = list(self._cluster.connections.links)  # all that the metadata have named
         answers = await asyncio.gather(*(self._ask_for_queues(each, request, timeout) for each in brokers))
         found: dict[tuple[str, str], dict[int, QueueRow]] = {}
-        for answer in answers:
-            for row in answer.queues if answer is not None else ():
+        dead: dict[str, dict[int, int]] = {}
+        for answer in filter(None, answers):
+            for letters in answer.dead:
+                dead.setdefault(names.get(letters.topic_id, ""), {})[letters.partition] = letters.count
+            for row in answer.queues:
                 if row.topic_id in names:
                     found.setdefault((names[row.topic_id], row.group_id), {})[row.partition] = row
-        return [_describe(*name, list(found[name].values())) for name in sorted(found)]
+        return [_describe(*name, list(found[name].values()), dead.get(name[0], {})) for name in sorted(found)]
 
     async def _ask_for_queues(
         self, broker_id: int, request: DescribeQueuesRequest, timeout: float
@@ -165,18 +173,21 @@ class QueueMethods(ClusterMethods):
 
 
 class QueueAdmin(QueueMethods, OfCluster):
-    """These methods for one client."""
+    """These methods for one client. Workers that look at their queue need no count of its dead letters."""
+
+    _counts_dead = False
 
     async def survey(self, cluster: ClusterDescription, timeout: float) -> list[QueueDescription]:
         """Describe all queues of a cluster that was just described, as far as brokers answer in time."""
         alive = [broker.id for broker in cluster.brokers if broker.state != "lost"]
         try:
-            return await self._describe_queues(None, alive, timeout)
+            return await self._describe_queues(None, alive, timeout, counts_dead=True)
         except (RaftlogError, TimeoutError):  # nobody can say which topics there are
             return []
 
 
-def _describe(topic: str, group: str, rows: list[QueueRow]) -> QueueDescription:
+def _describe(topic: str, group: str, rows: list[QueueRow], dead: dict[int, int]) -> QueueDescription:
+    """``dead``: partition of the dead letters -> how many it has."""
     workers: dict[str, int] = {}
     for row in rows:
         for name, count in row.workers.items():
@@ -200,4 +211,5 @@ def _describe(topic: str, group: str, rows: list[QueueRow]) -> QueueDescription:
             for row in sorted(rows, key=lambda row: row.partition)
         ],
         any(row.keeps for row in rows),
+        sum(dead.values()) if 0 <= max(row.dead_partitions for row in rows) <= len(dead) else None,
     )

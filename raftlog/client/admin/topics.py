@@ -15,6 +15,7 @@ import msgspec
 from raftlog.client.admin.descriptions import (
     ClusterDescription,
     TopicDescription,
+    controller_silent_s,
     describe_brokers,
     describe_metadata,
     describe_partitions,
@@ -469,6 +470,7 @@ class TopicMethods(ClusterMethods):
             describe_brokers(answer.brokers, answer.topics, statuses),
             describe_metadata(statuses),
             describe_topics([row for row in rows if row.internal], statuses),
+            controller_silent_s(statuses),
         )
         return cluster, describe_topics([row for row in rows if not row.internal], statuses)
 

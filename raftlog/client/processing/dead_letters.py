@@ -14,7 +14,6 @@ from dataclasses import replace
 from typing import Final
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
-from raftlog.client.admin.queues import REVIVE_ENDING
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient, raise_refusal
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
@@ -23,7 +22,7 @@ from raftlog.client.producer.core import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.errors import InvalidRecord, RaftlogError, RecordTooLarge
 from raftlog.names import name_with_ending
 from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.task_records import DUE_HEADER, ID_HEADER
+from raftlog.record.task_records import DEAD_ENDING, DUE_HEADER, ID_HEADER
 from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")
@@ -35,19 +34,13 @@ EXTRA_BYTES: Final = 16 << 10
 _HEADERS: Final = 6
 """How many headers a dead letter has besides those of its record."""
 _LEFT_OUT: Final = "dead.left_out"
-_ENDING: Final = ".dead"
 _AUTO_REPLICAS: Final = 3
 """How many replicas "auto" gives, if there are enough brokers."""
 
 
 def topic_for(source: str) -> str:
     """The dead-letter topic of a source, unless ``dead_letters`` names one."""
-    return name_with_ending(source, _ENDING)
-
-
-def revive_group(topic: str) -> str:
-    """The group that notes which dead letters of a queue were retried or removed."""
-    return topic[:200] + REVIVE_ENDING
+    return name_with_ending(source, DEAD_ENDING)
 
 
 async def exists(cluster: ClusterClient, name: str) -> bool:

@@ -24,7 +24,7 @@ from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.consumer.offsets import OffsetFinder, check_count
-from raftlog.client.processing.dead_letters import exists, revive_group, revived, topic_for, why_dead
+from raftlog.client.processing.dead_letters import exists, revived, topic_for, why_dead
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.delivery import Delivery
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
@@ -52,6 +52,7 @@ from raftlog.net.rpc_queues import (
     transactional_id_of,
 )
 from raftlog.record.runs import Runs
+from raftlog.record.task_records import revive_group
 from raftlog.record.types import Headers, Record
 
 Letters: TypeAlias = Literal["all"] | Iterable[str]

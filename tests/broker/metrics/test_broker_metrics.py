@@ -347,12 +347,23 @@ def test_tasks_of_queues_are_counted() -> None:
         }
 
 
+def test_dead_letters_are_counted_under_the_name_of_their_queue() -> None:
+    with World(1) as world:
+        world.create(f"{TOPIC}.dead")
+        watched = Watched(world, 0)
+        assert watched.values(c.DEAD_LETTERS, refresh=True) == {(TOPIC,): 0}
+        letters = ProducePartition(world.broker(0).image.topics[f"{TOPIC}.dead"].topic_id, 0)
+        world.call(world.dial(0), ProduceRequest([letters]), (batch(b"a", b"b"),))
+        assert watched.values(c.DEAD_LETTERS, refresh=True) == {(TOPIC,): 2}
+
+
 def test_every_metric_of_the_catalogue_is_sampled_and_no_other() -> None:
     with CoordinatedWorld(partitions=1) as world:
         connection = world.dial(world.leader())
         world.written(connection, batch(b"a"))
         world.commit(0)
         Worker(world, world.leader(), "ann").take()
+        world.create(f"{TOPIC}.dead")
         found = {
             each.metric
             for broker_id in world.cluster.brokers

@@ -1,0 +1,136 @@
+"""Says of each replica of a partition how it is, how far behind, and why.
+
+The leader knows what a follower has acknowledged and what it is being sent. The follower's own broker knows
+its disk and its damage. The reason is the first cause that one of them names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from raftlog.net.rpc import (
+    AMNESIAC,
+    PROBING,
+    READING,
+    SNAPSHOT,
+    SNAPSHOT_WAITS,
+    UNREACHABLE,
+    BrokerStatusResponse,
+    FollowerRow,
+    ReplicaRow,
+)
+from raftlog.record.gap import offsets_between
+
+ReplicaState: TypeAlias = Literal[
+    "leader", "in sync", "catching up", "stalled", "unreachable", "out of service", "no leader"
+]
+SLOW_DISK_MS: Final = 1_000
+"""A disk on which an append waits for so long is named as the reason."""
+
+
+class ReplicaDescription(msgspec.Struct, frozen=True):
+    """One replica of a partition."""
+
+    broker: int
+    state: ReplicaState
+    """"catching up" ends by itself. "stalled": its disk takes nothing. "unreachable": its broker does not
+    answer, or has no connection to the leader's. "out of service": it is damaged, or does not run. "no
+    leader": it runs, and has nobody to follow."""
+    lag: int | None = 0
+    """How many committed offsets its log lacks; None: its broker cannot say."""
+    lag_entries: int | None = 0
+    """How many committed entries of the Raft log, each a batch or a command, it has not acknowledged; None:
+    the leader does not know."""
+    reason: str = ""
+    """Why it is neither the leader nor in sync."""
+
+    @property
+    def is_well(self) -> bool:
+        """Whether it leads, or is in sync."""
+        return self.state in ("leader", "in sync")
+
+
+def describe_replicas(
+    replicas: Sequence[int],
+    leader: int | None,
+    rows: Mapping[int, ReplicaRow],
+    statuses: Mapping[int, BrokerStatusResponse],
+) -> list[ReplicaDescription]:
+    """Describe the replicas of one partition, and after them those that join or leave it and are behind.
+
+    Args:
+        replicas: ids of the brokers that should hold one.
+        leader: of the broker that leads.
+        rows: broker id -> what it says of its replica.
+        statuses: broker id -> its answer, of those that have answered.
+    """
+    led = None if leader is None else rows[leader]
+    committed = (
+        led.committed_offset if led else max((row.committed_offset for row in rows.values()), default=0)
+    )
+    lagging = led.lagging if led else []
+    followers = {each.broker: each for each in led.followers} if led else {}
+    described = []
+    for broker in dict.fromkeys((*replicas, *lagging)):
+        row, seen = rows.get(broker), followers.get(broker)
+        if led and row and not row.fault and broker not in lagging:
+            described.append(ReplicaDescription(broker, "leader" if broker == leader else "in sync"))
+            continue
+        state, reason = _find_cause(broker, leader, row, statuses.get(broker), seen)
+        is_told = row is not None and row.term > 0
+        lag = offsets_between(row.end_offset, committed) if row and is_told else None
+        entries = None if seen is None or seen.behind < 0 else seen.behind
+        described.append(ReplicaDescription(broker, state, lag, entries, reason))
+    return described
+
+
+def _find_cause(
+    broker: int,
+    leader: int | None,
+    row: ReplicaRow | None,
+    status: BrokerStatusResponse | None,
+    seen: FollowerRow | None,
+) -> tuple[ReplicaState, str]:
+    is_cut_off = seen is not None and seen.state == UNREACHABLE
+    if status is None:
+        return "unreachable", f"broker {broker} does not answer"
+    if row is not None and row.fault and row.fault != AMNESIAC:
+        return "out of service", row.fault
+    if status.storage_fault.startswith("StorageFull"):
+        return "stalled", f"the disk of broker {broker} is full"
+    if status.storage_fault:
+        return "stalled", f"the disk of broker {broker} cannot be written ({status.storage_fault})"
+    if status.disk_wait_ms >= SLOW_DISK_MS:
+        return (
+            "stalled",
+            f"a write has waited for the disk of broker {broker} for {status.disk_wait_ms // 1000} s",
+        )
+    if is_cut_off:
+        return "unreachable", f"broker {broker} runs, but the leader, broker {leader}, cannot reach it"
+    if row is None:
+        return "out of service", f"broker {broker} has not created it yet"
+    if leader is None:
+        return "no leader", row.fault or "it waits for a majority of the replicas to elect one"
+    return "catching up", _how_it_catches_up(row, seen)
+
+
+def _how_it_catches_up(row: ReplicaRow, seen: FollowerRow | None) -> str:
+    if seen is None:
+        return row.fault or "the leader runs an older release, which does not say why"
+    if seen.state == SNAPSHOT_WAITS:
+        return "the leader has dropped the entries that it needs, and sends other snapshots before its one"
+    if seen.state == SNAPSHOT:
+        part = f": {seen.snapshot_sent / seen.snapshot_bytes:.0%} have come" if seen.snapshot_bytes else ""
+        return f"the leader has dropped the entries that it needs, and sends a snapshot{part}"
+    if seen.state == PROBING:
+        return "the leader is finding out up to where their logs agree"
+    if seen.is_new:
+        return "it is new, and copies the log before it votes"
+    if seen.state == READING:
+        return "the leader reads the entries that it lacks from disk"
+    return (
+        f"the leader waits for it to acknowledge {seen.in_flight_bytes:,} bytes: network or broker are slow"
+    )
