@@ -79,5 +79,12 @@ REQUESTS: Final[dict[int, type[rpc.Request[Any]]]] = {
     )
 }
 ONE_WAY: Final[dict[int, type[rpc.Struct]]] = {
-    cls.api: cls for cls in (rpc.Addresses, rpc.RaftMessages, rpc.BrokerHeartbeat, rpc.ProduceRequest)
+    cls.api: cls
+    for cls in (
+        rpc.Addresses,
+        rpc.RaftMessages,
+        rpc.BrokerHeartbeat,
+        rpc.ProduceRequest,
+        rpc_queues.TaskMarks,
+    )
 }

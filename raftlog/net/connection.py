@@ -334,6 +334,19 @@ class RpcConnection(FrameStream):
         head = encode_head(_ONE_WAY, message.api, self.rpc_version, 0, message, size)
         self._write(head, payload, size, is_lone=is_lone)
 
+    @property
+    def is_writable(self) -> bool:
+        """Whether its transport has not begun to close. Any thread may ask a direct connection."""
+        return self._transport is not None and not self._transport.is_closing()
+
+    def send_directly(self, message: OneWay) -> bool:
+        """Send a one-way message through a :mod:`~raftlog.net.direct` connection, from any thread. Returns
+        whether the kernel has it."""
+        transport = self._transport
+        assert transport is not None, "it is open"
+        transport.write(encode_head(_ONE_WAY, message.api, self.rpc_version, 0, message, 0))
+        return not transport.is_closing()
+
     def _on_message(self, frame: Frame) -> None:
         kind, api, _, correlation, header, payload = frame
         answered = self._pending.get(correlation)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from copy import copy
+from dataclasses import replace
 from typing import Any
 
 from raftlog.errors import TlsRequired
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
-from raftlog.net.network import Runtime
+from raftlog.net.network import Network, Runtime
 from raftlog.net.tls import ClientTls
 from raftlog.security.credentials import Credentials
 
@@ -42,6 +44,12 @@ class Dialer:
         else:
             self._tls = ClientTls(lambda: credentials.authority, credentials.server_name)
             self.uses_tls = uses_tls or credentials.needs_tls or credentials.authority is not None
+
+    def over(self, network: Network) -> Dialer:
+        """The same, with another network."""
+        other = copy(self)
+        other._runtime = replace(self._runtime, network=network)
+        return other
 
     async def open(self, host: str, port: int, local: LocalIdentity, **options: Any) -> RpcConnection:
         """:meth:`RpcConnection.open`, which explains the options and errors."""

@@ -11,7 +11,8 @@ import asyncio
 import random
 import ssl
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias
 
@@ -153,17 +154,23 @@ class RealNetwork:
         timeout: float,
         tls: ClientTls | None = None,
     ) -> tuple[asyncio.Transport, StreamProtocol]:
-        loop = asyncio.get_running_loop()
-        try:
-            async with asyncio.timeout(timeout):
-                options = {} if tls is None else await tls.options(host)
-                return await loop.create_connection(protocol_factory, host, port, **options)
-        except ssl.SSLCertVerificationError as error:
-            raise untrusted(error, host, port) from error
-        except (OSError, TimeoutError) as error:
-            raise ConnectionLost(
-                f"cannot connect to {host}:{port}: {str(error) or 'no answer in time'}"
-            ) from error
+        async with connecting(host, port, timeout):
+            options = {} if tls is None else await tls.options(host)
+            return await asyncio.get_running_loop().create_connection(protocol_factory, host, port, **options)
+
+
+@asynccontextmanager
+async def connecting(host: str, port: int, timeout: float) -> AsyncIterator[None]:
+    """Limit an attempt to connect, and raise its errors as :meth:`Network.connect` does."""
+    try:
+        async with asyncio.timeout(timeout):
+            yield
+    except ssl.SSLCertVerificationError as error:
+        raise untrusted(error, host, port) from error
+    except (OSError, TimeoutError) as error:
+        raise ConnectionLost(
+            f"cannot connect to {host}:{port}: {str(error) or 'no answer in time'}"
+        ) from error
 
 
 def real_runtime(seed: int | None = None) -> Runtime:

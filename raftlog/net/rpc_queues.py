@@ -15,6 +15,7 @@ from raftlog.record.runs import PackedRuns, Runs
 
 NO_WORKER: Final = ""
 """Whoever cancels tasks has none of them."""
+NO_TASK: Final = -1
 UNBEGUN_MS: Final = 3_000
 RATE_MIN: Final = 1e-6
 RATE_MAX: Final = 1e6
@@ -183,6 +184,23 @@ class ReportTasksRequest(Request[ReportTasksResponse], frozen=True):
 
     api = 120
     response = ReportTasksResponse
+
+
+class TaskMarks(Struct, frozen=True):
+    """One-way, to a broker that has given tasks to a worker: it begins one of them, and others are done. The
+    broker needs that only if the worker falls silent, or is lost: then it finishes these, and leaves that one
+    alone."""
+
+    topic_id: bytes
+    group_id: str
+    worker: str
+    partition: int
+    begun: int
+    """The offset, or NO_TASK."""
+    done: Sequence[tuple[int, int]] = ()
+    """(partition, offset) of tasks that have no result."""
+
+    api = 123
 
 
 class TaskPermitsResponse(Struct, frozen=True):

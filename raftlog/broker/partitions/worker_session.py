@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from typing import Any, Final, Protocol
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.net.rpc import WireError
 from raftlog.net.rpc_queues import UNBEGUN_MS, TakeTasksRequest
 from raftlog.net.server import Reply, ServerConnection
-from raftlog.record.runs import Runs
+from raftlog.record.runs import OFFSET_MAX, Runs
 
 ROOM_MAX: Final = 10_000
 """The most tasks in one answer."""
@@ -22,7 +23,7 @@ class WorkerRights(Protocol):
 
     @property
     def principal(self) -> str:
-        """The user."""
+        """The user; empty if the client knows the cluster's secret."""
 
     def may_keep(self, topic: str) -> bool:
         """Whether retention spares the tasks of a queue that it creates."""
@@ -58,10 +59,13 @@ class Session:
     __slots__ = (
         "client_id",
         "connection",
+        "done",
         "errors",
         "given_ms",
         "is_watched",
         "lost",
+        "marked_on",
+        "marks",
         "patience_ms",
         "poll",
         "reports",
@@ -92,6 +96,41 @@ class Session:
         self.patience_ms = UNBEGUN_MS
         """So long after that it may begin them."""
         self.is_watched = False
+        self.marks: dict[tuple[int, int], bool] = {}
+        """(partition, offset) -> whether it is done, for tasks that it has lately marked."""
+        self.marked_on: ServerConnection | None = None
+        self.done: dict[int, Runs] = {}
+        """Partition -> tasks that it has marked as done, and some that are finished since."""
+
+    def read_marks(self, leases: Mapping[int, Runs]) -> None:
+        """Take in the marks, and forget tasks that are not among its leases in each partition."""
+        marks, self.marks = self.marks, {}
+        begun: dict[int, list[int]] = {}
+        for partition, offset in marks:
+            if partition in leases and 0 <= offset < OFFSET_MAX:
+                begun.setdefault(partition, []).append(offset)
+        for partition, offsets in begun.items():
+            offsets.sort()
+            self.note_begun(partition, Runs.of(offsets))
+            done = Runs.of(offset for offset in offsets if marks[partition, offset])
+            self.done.setdefault(partition, Runs()).update(done)
+        self.unbegun, self.done = _among(self.unbegun, leases), _among(self.done, leases)
+
+    def note_begun(self, partition: int, tasks: Runs) -> None:
+        """It begins these, perhaps once more."""
+        for known in (self.unbegun, self.done):
+            if partition in known:
+                known[partition].subtract(tasks)
+
+    @property
+    def is_heard(self) -> bool:
+        """Whether all that it says is read."""
+        marks = self.marked_on
+        return (
+            self.connection is not None
+            and self.connection.is_read
+            and (marks is None or marks.closed or marks.is_read)
+        )
 
     @property
     def has_news(self) -> bool:
@@ -105,3 +144,10 @@ class Session:
             self.timer = None
         if delay_ms:
             self.timer = asyncio.get_running_loop().call_later(delay_ms / 1000, end, self)
+
+
+def _among(tasks: dict[int, Runs], leases: Mapping[int, Runs]) -> dict[int, Runs]:
+    found = (
+        (partition, tasks[partition].common(own)) for partition, own in leases.items() if partition in tasks
+    )
+    return {partition: left for partition, left in found if left}

@@ -48,6 +48,7 @@ from raftlog.net.rpc_archive import (
     WantCutRequest,
     WriteTailRequest,
 )
+from raftlog.net.rpc_queues import TaskMarks
 from raftlog.net.rpc_repair import (
     LogFramesRequest,
     SnapshotBytesRequest,
@@ -237,6 +238,9 @@ class RequestDispatcher:
             if not connection.client.is_trusted:
                 find = partial(self._find_permitted, connection, Operation.WRITE)
             self._produce_unacknowledged(message, payload, find)
+            return
+        if type(message) is TaskMarks:
+            broker.queues.note_marks(message, connection)
             return
         try:
             self._handle_peer_message(connection, message, payload)

@@ -27,8 +27,9 @@ from raftlog.errors import (
 from raftlog.former_paths import add_first_path, keeps_path
 from raftlog.net.connection import RpcConnection
 from raftlog.net.dialer import Dialer
+from raftlog.net.direct import DirectNetwork, DirectTransport
 from raftlog.net.handshake import LocalIdentity
-from raftlog.net.network import Runtime, ignore_exception
+from raftlog.net.network import RealNetwork, Runtime, ignore_exception
 from raftlog.net.rpc import BrokerRow
 from raftlog.security.credentials import Credentials
 
@@ -171,6 +172,29 @@ class Connections:
         connection = await asyncio.shield(self._dial(link.address))
         if connection.peer.broker_id != broker_id:
             raise ConnectionLost(f"broker {broker_id} is not at {link.address} any more")
+        return connection
+
+    @property
+    def can_dial_directly(self) -> bool:
+        """Whether brokers are reached at real ports."""
+        network = self._runtime.network
+        return isinstance(network, RealNetwork) or getattr(network, "transport", None) == "streams"
+
+    async def dial_directly(self, broker_id: int) -> RpcConnection:
+        """Open a further connection to a known broker, a :mod:`~raftlog.net.direct` one, for its caller
+        alone.
+
+        Raises:
+            RaftlogError: as :meth:`RpcConnection.open`.
+        """
+        dialer, address = self._dialer.over(DirectNetwork()), self.links[broker_id].address
+        connection = await dialer.open(*address, self._local, purpose="client", timeout=DIAL_TIMEOUT_S)
+        if connection.peer.broker_id != broker_id or not connection.is_writable:
+            connection.close()
+            raise ConnectionLost(f"broker {broker_id} is not at {address} any more")
+        assert isinstance(connection._transport, DirectTransport)
+        connection._transport.collect()
+        forks.keep_from_children(connection._transport)
         return connection
 
     async def any(self, avoid: Collection[int] = (), *, deadline: float | None = None) -> RpcConnection:

@@ -251,6 +251,8 @@ class Tasks(AsyncIterator[Task]):
                 taker.began_at = clock()
             while chunk.at < len(chunk.tasks):
                 task = chunk.tasks[chunk.at]
+                if not (task.is_lost or chunk.may_begin(task)):
+                    break
                 chunk.at += 1
                 if not task.is_lost and queue._core.prepare(task):
                     return task

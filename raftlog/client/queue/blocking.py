@@ -375,12 +375,13 @@ class Tasks(Iterator[Task]):
                 if task.is_lost or (self._prepares and not core.prepare(task)):
                     chunk.at = at + 1
                     continue
-                if chunk.at == at:  # else a signal handler has taken it
-                    chunk.at = at + 1  # now the caller has it: nothing is called from here on
-                    if chunk.tasks is tasks:
-                        return task
-                    chunk.at = at  # see Chunk
-                continue
+                if chunk.may_begin(task):
+                    if chunk.at == at:  # else a signal handler has taken it
+                        chunk.at = at + 1  # now the caller has it: nothing is called from here on
+                        if chunk.tasks is tasks:
+                            return task
+                        chunk.at = at  # see Chunk
+                    continue
             taker.measure(monotonic())
             try:
                 queue._wait(taker, None)

@@ -404,6 +404,9 @@ class QueueCore:
             raise Closed("the queue is closed, and others have this task by now")
         self._notes.append((task, end))
         task.is_over = True
+        worker = self._worker
+        if end is None and worker is not None and worker.marks.is_used and not task.is_lost:
+            worker.marks.done.append(task)
         turn = self._turn
         if end is not None:
             self._call_soon(self.collect)  # somebody may wait for the result, or for another attempt

@@ -14,11 +14,14 @@ from raftlog.errors import RaftlogError
 AHEAD_S: Final = 0.05
 """A worker fetches the tasks that a taker will begin within this time."""
 CHUNK_S: Final = 0.01
-"""A taker gets at once those that it will begin within this time. For their leader all of them have begun, so
-they stay here if the process hangs."""
+"""A taker gets at once those that it will begin within this time."""
 CHUNK_MAX: Final = 1_000
-"""The most tasks that a taker gets at once. If its process dies, others do each of them alone, because one of
-them may have killed it, and that takes longer."""
+"""The most tasks that a taker gets at once. If its process dies and has not marked them, others do each of
+them alone, because one of them may have killed it, and that takes longer."""
+
+
+Mark = Callable[[Task], bool]
+"""See :meth:`raftlog.client.queue.marks.Marks.begin`."""
 
 
 class Chunk:
@@ -29,11 +32,21 @@ class Chunk:
     list than before, the taker moves ``at`` back, and looks again.
     """
 
-    __slots__ = ("at", "tasks")
+    __slots__ = ("_mark", "at", "is_doubtful", "tasks")
 
-    def __init__(self, tasks: list[Task]) -> None:
+    def __init__(self, tasks: list[Task], mark: Mark | None = None) -> None:
         self.tasks = tasks
         self.at = 0
+        self.is_doubtful = False
+        """Whether the loop has to ask leaders before another of its tasks is begun."""
+        self._mark = mark
+
+    def may_begin(self, task: Task) -> bool:
+        """Tell the task's leader that it begins, unless the loop has done so."""
+        if self._mark is None or self._mark(task):
+            return True
+        self.is_doubtful = True
+        return False
 
     def __iter__(self) -> Iterator[Task]:
         """Begin one task after another."""
@@ -167,10 +180,15 @@ class Taker:
             if self.open.is_used:
                 self.allowed = self.open.room(self._runs_in, now)
 
-    def give(self, tasks: list[Task]) -> None:
+    @property
+    def marks(self) -> bool:
+        """Whether it begins its tasks one by one, with :meth:`Chunk.may_begin`. Others use a whole chunk."""
+        return self._pace_s >= 0 and self._chunk_s == CHUNK_S
+
+    def give(self, tasks: list[Task], mark: Mark | None) -> None:
         """Let it have these. It is woken when the loop has sent what was written: from then on it may keep
         the interpreter to itself."""
-        self.chunk = Chunk(tasks)
+        self.chunk = Chunk(tasks, mark)
         arrived, self.arrived = self.arrived, None
         if arrived is not None:
             asyncio.get_running_loop().call_soon(arrived)

@@ -25,6 +25,7 @@ from weakref import ref
 from raftlog.client.cluster.cluster_client import LATE_ANSWER_S, ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.retry import BACKOFF
+from raftlog.client.queue.marks import Marks
 from raftlog.client.queue.open_tasks import LOOK_S
 from raftlog.client.queue.reports import SAFE_S, Reports
 from raftlog.client.queue.taker import CHUNK_MAX, Chunk, Taker
@@ -160,6 +161,7 @@ class Worker:
         self._group = config.group
         self._limit_ms = 0 if config.time_limit is None else max(int(config.time_limit * 1000), 1)
         self.reports: Final = Reports(cluster, topic, config.group, self.id, self._limit_ms)
+        self.marks: Final = Marks(cluster, topic, config.group, self.id, self._report, self._is_held)
         self._clock_s = cluster.runtime.clock_s
         self._doubtful: set[Task] = set()
         """Tasks for takers that wait, of which their leader is asked whether they are still this worker's."""
@@ -197,6 +199,8 @@ class Worker:
 
     def ask(self, taker: Taker) -> None:
         """Give the taker tasks when there are some."""
+        if taker.chunk.is_doubtful:
+            self._keep(taker.chunk.take_back())
         if taker.chunk.at < len(taker.chunk.tasks) or taker.error is not None:
             taker.tell()  # it was interrupted when it asked before
             return
@@ -293,11 +297,27 @@ class Worker:
                 self._doubtful.update(task for task in tasks if task._safe_until < math.inf)
                 self.reports.begin(tasks, self._confirmed)
             elif tasks:
-                self.reports.begin(tasks, self._reported)
                 del self._waiting[taker]
-                taker.give(tasks)
+                self._give(taker, tasks)
                 if self._watch is None and (len(tasks) > 1 or ready):
                     self._watch = self._loop.call_later(STUCK_S, self._look_for_stuck)
+
+    def _give(self, taker: Taker, tasks: list[Task]) -> None:
+        """The first task is reported as begun. The taker marks each further one itself, if it can."""
+        partitions = {task.partition for task in tasks if task._safe_until < math.inf}
+        able = [self.marks.can_mark(each) for each in partitions] if taker.marks and len(tasks) > 1 else []
+        if None in able:
+            self._keep(tasks[1:])
+            del tasks[1:]
+        self._report(tasks[:1] if able and all(able) else tasks)
+        taker.give(tasks, self.marks.begin if self.marks.is_used else None)
+
+    def _report(self, tasks: list[Task]) -> None:
+        self.reports.begin(tasks, self._reported)
+
+    def _is_held(self, task: Task) -> bool:
+        held = self.held.get(task.partition, {}).get(task.offset)
+        return held is not None and held[2]() is task
 
     def _reported(self, tasks: list[Task], refused: Runs | None) -> None:
         if refused is None:  # whoever leads by now has to hear of all that is here
@@ -698,6 +718,8 @@ class Worker:
         else:
             found = [held.pop(offset) for offset in [each for each in held if each in tasks]]
         self._suspects -= sum(failed > 0 for _, failed, _ in found)
+        if self.marks.is_used and not held and not any(self.held.values()):
+            self.marks.rest()
         return found
 
     def _refused(self, link: _Link, partition: int, error: RaftlogError) -> None:
@@ -750,6 +772,7 @@ class Worker:
         self._is_closed = True
         self._cluster.leaders_changed.pop(self._leaders_changed, None)
         self.reports.close()
+        self.marks.close()
         for timer in (self._pause, self._watch, self._asks_soon, self._looks):
             if timer is not None:
                 timer.cancel()

@@ -1,0 +1,146 @@
+"""Connections to which any thread may write, and whose bytes are the kernel's when the write returns.
+
+The kernel sends them even if the process never runs again. An event loop cannot promise that: its transports
+belong to its thread, and may keep what was written until its turn ends.
+
+Such a connection is for small messages without an answer. It keeps no buffer: if the kernel's is full, the
+connection ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from threading import RLock
+from typing import Any
+
+from raftlog.net.network import RealNetwork, StreamProtocol, connecting
+from raftlog.net.tls import ClientTls
+
+_LATER = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class DirectTransport(asyncio.Transport):
+    """Writes at once, in the thread that calls it. The loop reads, and tells the protocol of the end.
+
+    Args:
+        connected: a socket that does not block; with TLS, after the handshake.
+        protocol: gets what is read.
+    """
+
+    def __init__(self, connected: socket.socket, protocol: asyncio.BufferedProtocol) -> None:
+        encrypted = connected if isinstance(connected, ssl.SSLSocket) else None
+        super().__init__({"socket": connected, "ssl_object": encrypted})
+        self._socket = connected
+        self._protocol: asyncio.BufferedProtocol = protocol
+        self._loop = asyncio.get_running_loop()
+        self._lock = RLock()  # a signal's handler may write, too
+        self._is_closing = False
+        self._loop.add_reader(connected.fileno(), self._read)
+        protocol.connection_made(self)
+
+    def collect(self) -> None:
+        """From now on the kernel may hold bytes back for 200 ms, to send many messages in one packet."""
+        if hasattr(socket, "TCP_CORK"):
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Any thread may call this. Unless the transport is closing afterwards, the kernel has all bytes."""
+        with self._lock:
+            if self._is_closing:
+                return
+            try:
+                if self._socket.send(data) < len(data):
+                    raise BlockingIOError("the peer does not read")
+            except OSError as error:
+                self._end(error)
+
+    def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
+        self.write(b"".join(list_of_data))
+
+    def _read(self) -> None:
+        while not self._is_closing:  # TLS may have read more than it has returned
+            try:
+                with self._lock:
+                    count = self._socket.recv_into(self._protocol.get_buffer(-1))
+            except _LATER:
+                return
+            except OSError as error:
+                self._end(error)
+                return
+            if count:
+                self._protocol.buffer_updated(count)
+            else:
+                self._end(None)
+
+    def _end(self, error: Exception | None) -> None:
+        if not self._is_closing:
+            self._is_closing = True
+            with suppress(RuntimeError):  # the loop has ended
+                self._loop.call_soon_threadsafe(self._lost, error)
+
+    def _lost(self, error: Exception | None) -> None:
+        with self._lock:
+            if self._socket.fileno() < 0:  # two threads have ended it
+                return
+            self._loop.remove_reader(self._socket.fileno())
+            self._socket.close()
+        self._protocol.connection_lost(error)
+
+    def close(self) -> None:
+        self._end(None)
+
+    abort = close
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def set_protocol(self, protocol: Any) -> None:
+        self._protocol = protocol
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """It has no buffer."""
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+
+class DirectNetwork(RealNetwork):
+    """A network whose connections have a :class:`DirectTransport`."""
+
+    async def connect(
+        self,
+        protocol_factory: Callable[[], StreamProtocol],
+        host: str,
+        port: int,
+        *,
+        timeout: float,
+        tls: ClientTls | None = None,
+    ) -> tuple[asyncio.Transport, StreamProtocol]:
+        async with connecting(host, port, timeout):
+            options = {} if tls is None else await tls.options(host)
+            dial = asyncio.get_running_loop().run_in_executor(None, _dial, host, port, timeout, options)
+            try:
+                connected = await asyncio.shield(dial)
+            except asyncio.CancelledError:
+                dial.add_done_callback(_close_unwanted)
+                raise
+        protocol = protocol_factory()
+        assert isinstance(protocol, asyncio.BufferedProtocol)
+        return DirectTransport(connected, protocol), protocol
+
+
+def _dial(host: str, port: int, timeout: float, tls: dict[str, Any]) -> socket.socket:
+    connected = socket.create_connection((host, port), timeout)
+    if tls:  # if this fails, it closes the socket
+        connected = tls["ssl"].wrap_socket(connected, server_hostname=tls["server_hostname"])
+    connected.setblocking(False)
+    return connected
+
+
+def _close_unwanted(dial: asyncio.Future[socket.socket]) -> None:
+    if not dial.cancelled() and dial.exception() is None:
+        dial.result().close()

@@ -1,0 +1,185 @@
+"""A process that hangs amid very short tasks keeps only the one that it has begun."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import subprocess
+import sys
+import threading
+from collections import Counter
+from contextlib import contextmanager
+from subprocess import PIPE
+from types import SimpleNamespace
+
+import pytest
+
+from raftlog import aio
+from raftlog.broker.partitions import task_queues
+from raftlog.client.queue import taker
+from raftlog.net.rpc_queues import NO_TASK, TakeTasksRequest, TaskMarks
+from raftlog.security.users import Client
+from raftlog.testing import LocalCluster
+from tests.client.queue.queue_world import TOPIC, QueueWorld
+
+COUNT = 3_000
+LONG = b"2500"
+
+
+PAUSES_ITSELF = f"""
+import os, pickle, signal, sys
+import raftlog
+from raftlog.client.queue import taker
+taker.Taker.at_once, taker.AHEAD_S = property(lambda self: self.wanted), 60.0
+done = []
+for task in raftlog.Log(pickle.load(sys.stdin.buffer)).queue({TOPIC!r}):
+    with task:
+        done.append(task.value.decode())
+        if task.value == {LONG!r}:
+            print(*done, flush=True)
+            os.kill(os.getpid(), signal.SIGSTOP)
+"""
+
+
+@contextmanager
+def paused_process(cluster):
+    """Gives the tasks that it has begun."""
+    with subprocess.Popen([sys.executable, "-c", PAUSES_ITSELF], stdin=PIPE, stdout=PIPE) as worker:
+        try:
+            worker.stdin.write(pickle.dumps(cluster.bootstrap))
+            worker.stdin.flush()
+            yield worker.stdout.readline().split()
+        finally:
+            worker.kill()
+
+
+@contextmanager
+def blocked_loop(cluster):
+    """The same of a coroutine that calls something that blocks."""
+    begun, hangs, ends = [], threading.Event(), threading.Event()
+
+    async def work():
+        async with aio.Log(cluster.bootstrap) as log, log.queue(TOPIC) as queue:
+            async for task in queue:
+                async with task:
+                    begun.append(task.value)
+                    if task.value == LONG:
+                        hangs.set()
+                        ends.wait()
+                        return
+
+    thread = threading.Thread(target=asyncio.run, args=(work(),))
+    thread.start()
+    try:
+        assert hangs.wait(60)
+        yield begun
+    finally:
+        ends.set()
+        thread.join()
+
+
+@pytest.mark.parametrize(
+    ("hanging", "brokers", "tls"),
+    [(blocked_loop, 1, False), pytest.param(paused_process, 3, True, marks=pytest.mark.slow)],
+)
+def test_the_rest_of_a_chunk_goes_to_others_and_nothing_is_done_twice(monkeypatch, hanging, brokers, tls):
+    monkeypatch.setattr(taker.Taker, "at_once", property(lambda self: self.wanted))  # on any machine
+    monkeypatch.setattr(taker, "AHEAD_S", 60.0)
+    values, others = [b"%d" % each for each in range(COUNT)], []
+    with LocalCluster(brokers, tls=tls) as cluster:
+        cluster.log.create_topic(TOPIC, partitions=brokers)
+        queue = cluster.log.queue(TOPIC)
+        queue.put_many(values)
+        with hanging(cluster) as begun:
+            for _ in range(120):
+                for task in queue.take(1_000, timeout=0.5):
+                    assert task.attempt == 1
+                    others.append(task.value)
+                    task.done()
+                if queue.size() == 1:
+                    break
+            assert queue.size() == 1
+            assert Counter(begun + others) == Counter(values)
+
+
+# -- the leader, in virtual time ----------------------------------------------------------------------------
+
+
+@pytest.fixture
+def world():
+    with QueueWorld(3) as world:
+        world.put(*(b"%d" % each for each in range(10)))
+        yield world
+
+
+def take_and_mark(world, *marks):
+    """A worker gets all tasks, sends these marks, and says no more."""
+
+    async def run():
+        client = world.cluster.client("silent")
+        view = await client.topic(TOPIC, timeout=10)
+        connection = await client.seek_leader(view.partitions[0])
+        request = TakeTasksRequest(view.topic_id, "workers", "w", 10, 1 << 20, 5_000, reports=True)
+        await connection.call(request, timeout=10)
+        for begun, done in marks:
+            connection.send(TaskMarks(view.topic_id, "workers", "w", 0, begun, [(0, each) for each in done]))
+        await asyncio.sleep(0.1)
+
+    world.run(run(), "silent")
+
+
+def wait(world, seconds):
+    world.run(asyncio.sleep(seconds))
+
+
+def held(world):
+    leases = world.replica(world.leader()).queues["workers"].leases
+    return list(leases["w"].offsets()) if "w" in leases else []
+
+
+def test_a_silent_worker_keeps_what_it_has_marked_as_begun(world):
+    take_and_mark(world, (0, []), (1, [0]), (2, [1]), (3, []))
+    wait(world, 2)
+    assert (held(world), world.finished()) == (list(range(10)), 0)
+    wait(world, 2)
+    assert (held(world), world.finished()) == ([2, 3], 2)
+
+
+def test_of_a_killed_worker_only_the_begun_task_has_had_an_attempt(world):
+    take_and_mark(world, (0, []), (1, [0]))
+    world.kill("silent")
+    wait(world, 2)
+    assert world.finished() == 1
+    assert list(world.replica(world.leader()).machine.queues.queue("workers").returned) == [1]
+
+
+def test_marks_finish_nothing_while_a_cut_is_made(world):
+    take_and_mark(world, (0, []), (NO_TASK, [0]))
+    part = world.cluster.brokers[world.leader()].cut_part
+    part.is_held = True
+    wait(world, 5)
+    assert (held(world), world.finished()) == ([0], 0)
+    part.is_held = False
+    wait(world, 1)
+    assert world.finished() == 1
+
+
+def test_marks_of_tasks_that_the_worker_does_not_have_leave_nothing(world):
+    take_and_mark(
+        world, *((each, [-each, 2**63 + each]) for each in range(10, 3 * task_queues._MARKS_MAX, 5))
+    )
+    view = world.replica(world.leader()).log.spec
+    session = world.cluster.brokers[world.leader()].queues.queue(view.topic_id, "workers")._sessions["w"]
+    assert len(session.marks) <= task_queues._MARKS_MAX
+    wait(world, 4)
+    assert (held(world), world.finished(), session.marks, session.done) == ([], 0, {}, {})
+
+
+def test_marks_of_another_user_do_not_count(world):
+    take_and_mark(world)
+    queues = world.cluster.brokers[world.leader()].queues
+    topic_id = world.replica(world.leader()).log.spec.topic_id
+    stranger = SimpleNamespace(client=Client("User:eve", "10.0.0.9"))
+    queues.note_marks(TaskMarks(topic_id, "workers", "w", 0, 1, [(0, 0)]), stranger)
+    wait(world, 4)
+    assert (held(world), world.finished()) == ([], 0)
