@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Generic, Self
 
 from raftlog.client.aio.producer import Producer
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -21,12 +21,13 @@ from raftlog.client.queue.task import Task, TaskDescription, TaskStatus
 from raftlog.client.queue.work_aio import AioWork
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, ConnectionLost, RequestTimeout
+from raftlog.record.value_types import MaybeNone, ValueT
 
 ANSWER_S: Final = 0.2
 """Whoever asks for tasks gives the leaders at least this time to answer."""
 
 
-class Queue(Handle):
+class Queue(Handle, Generic[ValueT]):
     """As :class:`raftlog.Queue`, with ``async for``, ``async with`` and ``await``. Made by
     :meth:`raftlog.aio.Log.queue`."""
 
@@ -86,12 +87,12 @@ class Queue(Handle):
             self._core.own(self._producer._core)
         return self._producer
 
-    def __aiter__(self) -> AsyncIterator[Task]:
+    def __aiter__(self) -> AsyncIterator[Task[ValueT]]:
         """Task after task, for ever; ends when the queue is stopped or closed."""
         self._check_open()
         return Tasks(self)
 
-    async def take(self, count: int = 1, timeout: float | None = None) -> list[Task]:
+    async def take(self, count: int = 1, timeout: float | None = None) -> list[Task[ValueT]]:
         """As :meth:`raftlog.Queue.take`."""
         self._check_open()
         check_count(count, "count")
@@ -111,7 +112,7 @@ class Queue(Handle):
         return tasks
 
     async def work(
-        self, fn: Callable[[Task], Any], threads: int = THREADS, stop_timeout: float | None = STOP_S
+        self, fn: Callable[[Task[ValueT]], Any], threads: int = THREADS, stop_timeout: float | None = STOP_S
     ) -> int:
         """As :meth:`raftlog.Queue.work`. An ``async`` function runs on this loop, ``threads`` calls at a
         time; any other one on threads. If this is cancelled, the queue is stopped, and all tasks go back at
@@ -156,7 +157,7 @@ class Queue(Handle):
         if error is not None:
             raise error
 
-    async def result(self, task_id: str, timeout: float | None = None) -> Any:
+    async def result(self, task_id: str, timeout: float | None = None) -> ValueT | MaybeNone:
         """As :meth:`raftlog.Queue.result`."""
         self._check_open()
         try:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import Any
+from typing import Any, Generic
 
 from raftlog.client.cluster.io_handle import IoHandle
 from raftlog.client.cluster.process_client import Connects, ProcessClient
@@ -27,9 +27,10 @@ from raftlog.client.queue.worker import Worker
 from raftlog.client.sync.producer import Producer
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, RaftlogError
+from raftlog.record.value_types import MaybeNone, ValueT
 
 
-class Queue(IoHandle[QueueCore]):
+class Queue(IoHandle[QueueCore], Generic[ValueT]):
     """A topic whose records are tasks: each goes to one worker, until it is done. Made by
     :meth:`raftlog.Log.queue`. Thread-safe, and picklable as the Log is."""
 
@@ -119,7 +120,7 @@ class Queue(IoHandle[QueueCore]):
         self._producer._core.accumulator.inbox.check_may_block()
         return self._producer
 
-    def __iter__(self) -> Iterator[Task]:
+    def __iter__(self) -> Iterator[Task[ValueT]]:
         """Task after task, for ever; ends when the queue is stopped or closed. Each thread has its own
         iterator."""
         self._check_open()
@@ -129,7 +130,7 @@ class Queue(IoHandle[QueueCore]):
             worker = None
         return iter(()) if worker is None else Tasks(self, worker)
 
-    def take(self, count: int = 1, timeout: float | None = None) -> list[Task]:
+    def take(self, count: int = 1, timeout: float | None = None) -> list[Task[ValueT]]:
         """Return tasks as soon as there are any; none once the queue is stopped.
 
         Args:
@@ -170,7 +171,7 @@ class Queue(IoHandle[QueueCore]):
         return []
 
     def work(
-        self, fn: Callable[[Task], Any], threads: int = THREADS, stop_timeout: float | None = STOP_S
+        self, fn: Callable[[Task[ValueT]], Any], threads: int = THREADS, stop_timeout: float | None = STOP_S
     ) -> int:
         """Call ``fn(task)`` for task after task, until the queue is stopped.
 
@@ -246,7 +247,7 @@ class Queue(IoHandle[QueueCore]):
         if error is not None:
             raise error
 
-    def result(self, task_id: str, timeout: float | None = None) -> Any:
+    def result(self, task_id: str, timeout: float | None = None) -> ValueT | MaybeNone:
         """Wait until a task has ended, and return its result, from any process.
 
         Args:

@@ -17,6 +17,7 @@ from raftlog.errors import Closed, ConfigError, InvalidRecord, RecordTooLarge, S
 from raftlog.net.rpc_queues import NOTE_CHARS_MAX
 from raftlog.record.task_records import ID_HEADER, priority_of
 from raftlog.record.types import Record
+from raftlog.record.value_types import RecordT
 
 _ID: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,18})-(-?[0-9]{1,19})")
 
@@ -105,7 +106,7 @@ class TaskEnds(Protocol):
         """Nobody has it any more, and nobody has said how it ended."""
 
 
-class Task(Record, frozen=False, eq=False, weakref=True, gc=True):  # type: ignore[misc]  # msgspec allows that
+class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # type: ignore[misc]  # msgspec allows it
     """A record that is to be done once. Use it in a ``with`` (or ``async with``): at the end it is done, and
     if the block raises, somebody tries it again. Any thread may say how it ended.
 
