@@ -20,13 +20,10 @@ from ray.serve import get_replica_context
 from ray.serve.exceptions import RayServeException
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
-from raftlog.client.log import Log
-from raftlog.client.queue.blocking import Queue
-from raftlog.client.queue.running import TELL_S
-from raftlog.client.queue.task import TaskStatus
+from raftlog import Log, Queue, TaskStatus
+from raftlog.client.extension import RUNNING, TELL_S
 from raftlog.errors import ConfigError, RequestTimeout, TaskCancelled, TaskFailed
 from raftlog.names import validate_topic_name
-from raftlog.net.rpc_queues import RUNNING
 from raftlog.serve.consumer import Consumer, Handler
 from raftlog.serve.messages import TASK_HEADER, decode, encode_call
 from raftlog.serve.settings import TaskQueueConfig

@@ -17,7 +17,7 @@ from ray.serve.config import AutoscalingContext, AutoscalingPolicy
 from raftlog.errors import ConfigError, RaftlogError, UnknownQueue, UnknownTopic
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
 
 if "policy_kwargs" not in getattr(AutoscalingPolicy, "model_fields", ()):
     raise ConfigError("raftlog.serve.Backlog needs Ray 2.55 or newer: before, policies had no arguments")

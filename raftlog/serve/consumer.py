@@ -13,10 +13,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from raftlog.client.queue.blocking import Queue
-from raftlog.client.queue.core import DELAY_MAX_S
-from raftlog.client.queue.task import Task
-from raftlog.client.queue.work_threads import WorkThreads
+from raftlog import Queue, Task
+from raftlog.client.extension import DELAY_MAX_S, WorkThreads
 from raftlog.errors import RaftlogError
 from raftlog.serve.messages import UnknownHandler, UnreadableTask, decode_call, encode
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from raftlog.client.log import Log
+from raftlog import Log
 from raftlog.config import DAY_MS, Settings
 from raftlog.errors import ConfigError
 
