@@ -1,6 +1,6 @@
 """Ray Serve's tasks: the same application with raftlog's adapter, with Celery's, and with one for NATS.
 
-Its handler writes eight bytes to a file: how long ago the task was enqueued.
+Its handler writes to a file how long ago the task was enqueued, and returns that as the result.
 
     python bench/serve.py [--tasks N] [--waits N] [--only NAME]... [--json PATH]
 
@@ -82,8 +82,10 @@ def application(config: Config, folder: str) -> Any:
             self.files = {name: os.open(f"{folder}/{name}", flags) for name in ("single", "many")}
 
         @task_handler(name="begin")
-        def begin(self, name: str, enqueued: float) -> None:
-            os.write(self.files[name], struct.pack(SECONDS, time.monotonic() - enqueued))
+        def begin(self, name: str, enqueued: float) -> float:
+            took = time.monotonic() - enqueued
+            os.write(self.files[name], struct.pack(SECONDS, took))
+            return took
 
         @task_handler(name="hang")
         def hang(self) -> None:
@@ -118,9 +120,10 @@ def measure(config: Config, tasks: int, waits: int) -> dict[str, float]:
             ids = list(callers.map(enqueue, ["many"] * tasks))
             put_s = time.monotonic() - began
             wait_until(lambda: begun(many) >= tasks, "all have begun", WAIT_S, 0.001)
-            done_s = time.monotonic() - began
         status = queue.get_task_status_sync
-        wait_until(lambda: all(status(each).status == "SUCCESS" for each in ids[-20:]), "results", WAIT_S)
+        for last in ids[-20:]:
+            wait_until(lambda each=last: isinstance(status(each).result, float), "results", WAIT_S, 0.001)
+        done_s = time.monotonic() - began
         queue.enqueue_task_sync("hang")
         wait_until(hang.exists, "a task hangs", WAIT_S, 0.001)
         wait_until(lambda: hang.read_text().endswith("\n"), "it says so", WAIT_S, 0.001)
