@@ -11,6 +11,7 @@ import typer
 from raftlog.cli import session
 from raftlog.cli.health import LOOK_TIMEOUT_S
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
+from raftlog.cli.spans import span_option
 from raftlog.cli.status import brokers_table
 from raftlog.cli.tables import Table
 from raftlog.cli.topics import parse_settings
@@ -44,10 +45,9 @@ def start(
     ] = 1,
     replace_after: Annotated[
         float,
-        typer.Option(
+        span_option(
             "--replace-after",
-            min=0.0,
-            metavar="SECONDS",
+            least_s=0,
             help="A broker that is away for longer is replaced, if there are other nodes.",
         ),
     ] = 30.0,

@@ -12,6 +12,7 @@ from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade
+from raftlog.units import about_span
 
 if TYPE_CHECKING:
     from raftlog.client.admin.queues import QueueDescription
@@ -67,20 +68,10 @@ def list_queues(
             str(each.delayed),
             str(each.failed),
             "?" if each.dead is None else str(each.dead),
-            _age(each.oldest_s),
+            "-" if each.oldest_s is None else about_span(each.oldest_s),
             str(len(each.workers)),
         )
     console().print(rows, markup=False)
-
-
-def _age(seconds: float | None) -> str:
-    """How old something is, in its largest unit."""
-    if seconds is None:
-        return "-"
-    for size, unit in ((86_400, "d"), (3600, "h"), (60, "min")):
-        if seconds >= size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{seconds:.0f} s"
 
 
 @app.command()
@@ -106,7 +97,7 @@ def _print_queue(queue: QueueDescription) -> None:
     out = console()
     facts = [f"{queue.size:,} tasks are not finished"]
     if queue.oldest_s is not None:
-        facts.append(f"the oldest is there for {_age(queue.oldest_s)}")
+        facts.append(f"the oldest is there for {about_span(queue.oldest_s)}")
     if queue.dead:
         facts.append(f"[yellow]{queue.dead:,} dead letter{'s' * (queue.dead > 1)}[/yellow]")
     if not queue.workers:

@@ -25,8 +25,10 @@ from raftlog.cli.session import (
     print_json,
     waiting_for,
 )
+from raftlog.cli.spans import span_parser
 from raftlog.cli.tables import Table
 from raftlog.errors import RaftlogError
+from raftlog.units import about_size, about_span
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
@@ -55,7 +57,9 @@ def status(
     seconds: Annotated[
         float | None,
         typer.Argument(
-            metavar="[SECONDS]", min=_INTERVAL_MIN_S, help="With --watch: how often; 2 if not given."
+            metavar="[TIME]",
+            parser=span_parser(_INTERVAL_MIN_S),
+            help="With --watch: how often; 2s if not given.",
         ),
     ] = None,
     cluster: ClusterOption = "default",
@@ -67,7 +71,7 @@ def status(
     """Say whether all is well and, if not, what to do; then show brokers, each partition's leader, term
     and commit position, and how far and why replicas are behind."""
     if seconds is not None and not watch:
-        raise typer.BadParameter("only --watch takes SECONDS")
+        raise typer.BadParameter("only --watch takes a TIME")
     with connected(ctx, cluster, explain=False) as log:
         if watch:
             keep_terminal(ctx)
@@ -178,7 +182,7 @@ def archive_line(cluster: ClusterDescription) -> str | None:
     lacking_s = unsaved_s(cluster)
     if lacking_s is None:
         return None
-    span = f"{'the' if knows_cut(cluster) else 'at least the'} last {lacking_s:,} s"
+    span = f"{'the' if knows_cut(cluster) else 'at least the'} last {about_span(lacking_s)}"
     return f"if all disks were lost now, {span} would be missing in the archive"
 
 
@@ -358,7 +362,7 @@ def _how_far(replica: ReplicaDescription) -> str:
 def _dirty(partition: PartitionDescription) -> str:
     """Which part of a compacted partition was written since it was last compacted."""
     size = partition.clean_bytes + partition.dirty_bytes
-    return f"{partition.dirty_bytes / max(size, 1):.0%} of {size / 1e6:,.1f} MB"
+    return f"{partition.dirty_bytes / max(size, 1):.0%} of {about_size(size)}"
 
 
 def is_under_replicated(partition: PartitionDescription) -> bool:

@@ -498,6 +498,9 @@ class BrokerStatusResponse(Struct, frozen=True):
     """How long its oldest append has waited for the disk."""
     controller_silent_s: int = -1
     """So long ago a controller last asked it anything; -1: none has."""
+    settings: dict[str, Any] | None = None
+    """Its settings that were set explicitly, without what may be secret in addresses; None: it does not
+    say."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

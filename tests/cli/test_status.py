@@ -57,7 +57,7 @@ def test_partitions_of_compacted_topics_show_how_much_is_dirty() -> None:
     for shown, is_shown in (([topic(5)], False), ([topic(5), compacted], True)):
         out = io.StringIO()
         Console(file=out, width=120).print(partitions_table(shown))
-        assert ("25% of 40.0 MB" in out.getvalue(), "dirty" in out.getvalue()) == (is_shown, is_shown)
+        assert ("25% of 40MB" in out.getvalue(), "dirty" in out.getvalue()) == (is_shown, is_shown)
 
 
 def test_a_draining_broker_is_alive() -> None:

@@ -37,6 +37,7 @@ from raftlog.broker.requests.status import (
     disk_wait_s,
     out_of_service_rows,
     replica_row,
+    shown_settings,
 )
 from raftlog.errors import Busy, ConfigError, ProtocolError, RaftlogError
 from raftlog.net import rpc
@@ -558,6 +559,7 @@ class RequestDispatcher:
                 if claimed_s is None
                 else int(asyncio.get_running_loop().time() - claimed_s),
                 knows_no_cut=archive is not None and self._broker.cut_part.saved_s is None,
+                settings=shown_settings(self._broker),
             )
         )
 

@@ -344,10 +344,13 @@ def _shown_status(
             replicas.append(row)
         elif topic is not None and topic.internal:
             replicas.append(_without_positions(row))  # whether coordinators work concerns everybody
+    settings = response.settings if user.allows(Operation.DESCRIBE_CONFIGS, Resource.CLUSTER) else None
     if shows_all:
-        return replace(response, replicas=replicas)
+        return replace(response, replicas=replicas, settings=settings)
     broker = _shown_broker(user, response.broker)
-    return rpc.BrokerStatusResponse(broker, replicas, [], response.version, response.started_ms)
+    return rpc.BrokerStatusResponse(
+        broker, replicas, [], response.version, response.started_ms, settings=settings
+    )
 
 
 def _without_positions(row: rpc.ReplicaRow) -> rpc.ReplicaRow:

@@ -21,6 +21,7 @@ from raftlog.raft.quorum import voter_ids
 from raftlog.raft.types import Role
 from raftlog.state.image import Broker as RegisteredBroker
 from raftlog.storage.config import ReplicaSpec
+from raftlog.telemetry.visible import shown_address
 
 
 def broker_row(broker: Broker) -> BrokerRow:
@@ -46,6 +47,14 @@ def broker_rows(broker: Broker) -> list[BrokerRow]:
         kafka = broker.leaders.kafka_server(broker_id)
         rows.append(BrokerRow(broker_id, host, port, incarnation, known.node_id, state, kafka=kafka))
     return rows
+
+
+def shown_settings(broker: Broker) -> dict[str, Any]:
+    """This broker's settings that were set explicitly. An address may hold a password."""
+    settings = broker.config.model_dump(exclude_unset=True, mode="json")
+    if settings.get("archive"):
+        settings["archive"] = shown_address(settings["archive"])
+    return settings
 
 
 def _state(known: RegisteredBroker) -> str:

@@ -110,6 +110,9 @@ class BrokerDescription(msgspec.Struct, frozen=True):
     knows_no_cut: bool = False
     """It has had part in no cut since its start, from which ``unsaved_s`` counts then: more may be
     missing."""
+    settings: dict[str, Any] | None = None
+    """Those of BrokerConfig that were set explicitly; None: the broker does not answer, is too old to say, or
+    the user may not describe the cluster's configs."""
 
 
 class MemberDescription(msgspec.Struct, frozen=True):
@@ -341,6 +344,7 @@ def describe_brokers(
                 if status is None or status.archive_claimed_s < 0
                 else status.archive_claimed_s,
                 knows_no_cut=status is not None and status.knows_no_cut,
+                settings=None if status is None else status.settings,
             )
         )
     return described

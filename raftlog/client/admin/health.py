@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final, Literal, TypeAlias
 
@@ -29,6 +29,7 @@ from raftlog.client.cluster.process_client import Connects
 from raftlog.errors import RaftlogError
 from raftlog.record.task_records import REVIVE_ENDING
 from raftlog.telemetry.visible import shell_command, visible
+from raftlog.units import about_size, about_span
 
 LAG_MAX: Final = 100_000
 """A consumer group that is more records behind, all partitions together, is a problem."""
@@ -150,17 +151,31 @@ _OF_MISSING_BROKERS: Final = ("metadata", "unwritable", "lost", "behind")
 def _missing_brokers(
     problems: Sequence[Problem], cluster: ClusterDescription, topics: Sequence[TopicDescription]
 ) -> str:
-    partitions = [each for topic in topics for each in topic.partitions]
     lost = _lost_brokers(cluster)
     cause = f"{_silent(lost)}, so " if lost else ""
     if problems[0].severity == "failing":
-        leaderless = sum(each.leader is None for each in partitions)
-        stuck = [_count(leaderless, "partition")] if leaderless else []
+        leaderless, count = _count_partitions(cluster, topics, lambda each: each.leader is None)
+        stuck = [leaderless] if count else []
         stuck += ["the metadata"] if problems[0].kind == "metadata" else []
         do = f"start {_their(lost)}, then `raftlog start`, {RECOVER}" if lost else problems[0].do
         return f"{cause}{' and '.join(stuck)} cannot be written: {do}"
-    behind = sum(bool(each.lagging) for each in partitions)
-    return f"{cause}{_count(behind, 'partition')} {_are(behind)} under-replicated: {problems[0].do}"
+    behind, count = _count_partitions(cluster, topics, lambda each: bool(each.lagging))
+    return f"{cause}{behind} {_are(count)} under-replicated: {problems[0].do}"
+
+
+def _count_partitions(
+    cluster: ClusterDescription,
+    topics: Sequence[TopicDescription],
+    is_meant: Callable[[PartitionDescription], bool],
+) -> tuple[str, int]:
+    """How many there are, in words and as a number. Internal ones are named apart, because no list of topics
+    has them."""
+    total = sum(is_meant(each) for topic in topics for each in topic.partitions)
+    internal = sum(is_meant(each) for topic in cluster.internal for each in topic.partitions)
+    if 0 < internal == total:
+        return _count(internal, "internal partition"), total
+    more = f" (and {_count(internal, 'internal one')})" if internal else ""
+    return _count(total - internal, "partition") + more, total - internal
 
 
 def _several_disks(
@@ -288,7 +303,7 @@ def _disks(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> I
         for each in topic.partitions:
             led.setdefault(each.leader, []).append(f"{topic.name}[{each.index}]")
     for broker in cluster.brokers:
-        room = "" if broker.free_bytes is None else f", {_size(broker.free_bytes)} free"
+        room = "" if broker.free_bytes is None else f", {about_size(broker.free_bytes)} free"
         if not broker.storage_fault:
             if _is_low(broker.free_bytes):
                 what = f"the disk of broker {broker.id} is nearly full{room}"
@@ -365,7 +380,7 @@ def archive_problems(cluster: ClusterDescription) -> Iterator[Problem]:
         return
     lacking_s = unsaved_s(cluster)
     if lacking_s is not None and lacking_s > UNSAVED_MAX_S:
-        what = f"the archive lacks what was acknowledged in the last {lacking_s:,} s{_doubt(cluster)}"
+        what = f"the archive lacks what was acknowledged in the last {about_span(lacking_s)}{_doubt(cluster)}"
         severity: Severity = "failing" if lacking_s > UNSAVED_FAILING_S else "attention"
         yield Problem("archive", severity, what, "it would be lost with the disks; brokers log why")
     left_out = max((each.left_out for each in cluster.brokers), default=0)
@@ -416,8 +431,8 @@ def _controller(cluster: ClusterDescription) -> Iterator[Problem]:
         yield Problem(
             "controller",
             "attention",
-            f"the metadata actor has been silent for {silent_s:,} s, so brokers that fail are neither "
-            "restarted nor replaced",
+            f"the metadata actor has been silent for {about_span(silent_s)}, so brokers that fail are "
+            "neither restarted nor replaced",
             f"check Ray's head node; {start} starts the actor if it is gone",
         )
 
@@ -575,10 +590,6 @@ def _listed(names: Iterable[str]) -> str:
     names = list(names)
     more = len(names) - _NAMED_MAX
     return ", ".join(names[:_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
-
-
-def _size(count: int) -> str:
-    return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.0f} MB"
 
 
 # -- asking --------------------------------------------------------------------------------------------------

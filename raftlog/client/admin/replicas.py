@@ -23,6 +23,7 @@ from raftlog.net.rpc import (
     ReplicaRow,
 )
 from raftlog.record.gap import offsets_between
+from raftlog.units import about_size, about_span
 
 ReplicaState: TypeAlias = Literal[
     "leader", "in sync", "catching up", "stalled", "unreachable", "out of service", "no leader"
@@ -104,9 +105,10 @@ def _find_cause(
     if status.storage_fault:
         return "stalled", f"the disk of broker {broker} cannot be written ({status.storage_fault})"
     if status.disk_wait_ms >= SLOW_DISK_MS:
+        waited = about_span(status.disk_wait_ms // 1000)
         return (
             "stalled",
-            f"a write has waited for the disk of broker {broker} for {status.disk_wait_ms // 1000} s",
+            f"a write has waited for the disk of broker {broker} for {waited}",
         )
     if is_cut_off:
         return "unreachable", f"broker {broker} runs, but the leader, broker {leader}, cannot reach it"
@@ -131,6 +133,5 @@ def _how_it_catches_up(row: ReplicaRow, seen: FollowerRow | None) -> str:
         return "it is new, and copies the log before it votes"
     if seen.state == READING:
         return "the leader reads the entries that it lacks from disk"
-    return (
-        f"the leader waits for it to acknowledge {seen.in_flight_bytes:,} bytes: network or broker are slow"
-    )
+    sent = about_size(seen.in_flight_bytes)
+    return f"the leader waits for it to acknowledge {sent}: the link or the broker is slow"

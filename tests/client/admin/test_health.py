@@ -145,7 +145,7 @@ def test_a_full_disk_says_what_is_free() -> None:
     full = {"storage_fault": "StorageFull: no room on the device of journal", "free_bytes": 12_000_000}
     health = judge(cluster(b0=full), [topic()])
     assert health.state == "failing", "it leads a partition"
-    assert "the disk of broker 0 is full, 12 MB free, and orders[0] cannot be written" in str(health)
+    assert "the disk of broker 0 is full, 12MB free, and orders[0] cannot be written" in str(health)
     assert judge(cluster(b1=full), [topic()]).state == "attention", "others lead in its place"
     assert kinds(judge(cluster(b1={"free_bytes": 1000}), [topic()])) == ["room"]
     failed = judge(cluster(b0={"storage_fault": "StorageFailed: sync: EIO"}), [topic()])
@@ -266,7 +266,7 @@ def test_what_a_loss_of_all_disks_would_cost() -> None:
     )  # 0 has not heard yet
     late = of_all(unsaved_s=70)
     assert (late.state, kinds(late)) == ("attention", ["archive"])
-    assert str(late).startswith("the archive lacks what was acknowledged in the last 70 s, and another ")
+    assert str(late).startswith("the archive lacks what was acknowledged in the last 1.2m, and another ")
     assert of_all(unsaved_s=3000).state == "failing"
     assert "newest records of 2 partitions" in str(of_all(unsaved_s=5, left_out=2))
     lost = of_all(archive_missing=["orders/0, offsets 0 to 95"])
