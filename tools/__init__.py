@@ -1,1 +1,1 @@
-"""Programs that write parts of the project's source. Tests compare their output with the files."""
+"""Programs that write parts of the project's source and manual. Tests compare their output with the files."""

@@ -9,7 +9,8 @@ from raftlog.security.acls import Acl, Operation, Pattern, Permission, Resource
 from raftlog.security.users import ANONYMOUS
 from raftlog.state.metadata_commands import ChangeAcls
 from raftlog.testing import LocalCluster
-from tests.kafka.permission_table import NAMES, READ_TOPIC, Need
+from tests.kafka.permission_table import NAMES
+from tools.reference.permission_needs import READ_TOPIC, Need
 
 
 def acl(need: Need, principal: str = ANONYMOUS) -> Acl:

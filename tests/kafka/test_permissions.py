@@ -20,21 +20,16 @@ from raftlog.security.users import ANONYMOUS
 from raftlog.testing import LocalCluster
 from tests.kafka.acl_kit import acl, denial, set_acls
 from tests.kafka.kafka_kit import Client, decode, encode
-from tests.kafka.permission_table import (
+from tests.kafka.permission_table import CODES, GROUP, NAMES, TOPIC, TRANSACTION, values_of
+from tools.reference.permission_needs import (
     ALTER_CLUSTER,
-    CODES,
     DESCRIBE_TOPIC,
-    GROUP,
-    NAMES,
     NEEDS,
     READ_GROUP,
     READ_TOPIC,
-    TOPIC,
-    TRANSACTION,
     WRITE_TOPIC,
     WRITE_TRANSACTION,
     Need,
-    values_of,
 )
 
 

@@ -19,7 +19,7 @@ from raftlog.record.volume import Volume
 from raftlog.security.acls import CLUSTER_NAME, Operation, Permission, Resource
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.users_kit import Need, acl, dial_as, outcome, refusals, set_acls
-from tests.security.test_permissions_doc import ALLOWS
+from tools.reference.permissions import ALLOWS
 
 GROUP: Final = "billing"
 ID: Final = "payments"
@@ -392,7 +392,7 @@ def test_every_request_has_a_row() -> None:
 
 
 def test_the_documentation_has_every_permission_that_is_needed() -> None:
-    """docs/SECURITY.md, by ``test_permissions_doc``."""
+    """docs/reference/permissions.md."""
     needed = {need[1::-1] for rows in NATIVE.values() for row in rows for need in row.needs or ()}
     assert len(needed) > 15
     assert needed <= set(ALLOWS)

@@ -1,0 +1,43 @@
+"""What the page of settings says of Kafka's names is true."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftlog.config import BrokerConfig, TopicConfig
+from raftlog.errors import ConfigError
+from tools.reference.kafka_defaults import KAFKAS, SIMILAR
+from tools.reference.settings import MODELS, WORKING, as_text, kafkas_name
+
+
+@pytest.mark.parametrize("marker", MODELS)
+def test_kafkas_names_are_understood(marker: str) -> None:
+    model = MODELS[marker]
+    for name in KAFKAS[marker]:
+        assert model.names_of([kafkas_name(model, name)]) == {name}
+    assert set(model.kafka_names.values()) <= set(KAFKAS[marker]), "a name that is understood and not shown"
+
+
+def test_kafkas_names_that_only_explain_are_no_names_here() -> None:
+    for ours, (theirs, _) in SIMILAR.items():
+        assert ours in BrokerConfig.model_fields
+        with pytest.raises(ConfigError):
+            BrokerConfig.names_of([theirs])
+
+
+def test_what_is_missing_is_not_there_under_the_same_name() -> None:
+    for model in MODELS.values():
+        understood = {name.replace("_", ".") for name in model.model_fields} | set(model.kafka_names)
+        assert not understood & {*model.kafka_only, *model.kafka_stored}, model
+
+
+def test_stored_settings_are_taken_under_the_names_that_are_shown() -> None:
+    assert TopicConfig.names_of([name.replace(".", "_") for name in WORKING]) == set(WORKING)
+
+
+def test_defaults_have_units() -> None:
+    assert as_text("ms", 5) == "5 ms"
+    assert as_text("bytes", 256 * 1024) == "256 KiB"
+    assert as_text("ms", 7 * 86_400_000) == "7 days"
+    assert as_text("s", 30.0) == "30 s"
+    assert as_text(None, 0.5) == "0.5"

@@ -1,0 +1,98 @@
+"""Finds the pages of the manual and their parts, wherever they are. Tools and tests name no page."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+ROOT: Final = Path(__file__).parents[1]
+DOCS: Final = ROOT / "docs"
+REFERENCE: Final = DOCS / "reference"
+CONTRIBUTING: Final = DOCS / "contributing"
+
+COMMENT: Final = re.compile(r"<!--(.*?)-->", re.DOTALL)
+FENCE: Final = re.compile(r"^(?P<indent> *)```(?P<language>\w*)\n(?P<text>(?s:.*?))^ *```$", re.MULTILINE)
+_LINK: Final = re.compile(r"(?<=\]\()[^)\s]+(?=\))|(?<=\]: )\S+$", re.MULTILINE)
+_MOVED: Final = re.compile(r"# .*\n\nThis page has moved to \[")
+
+
+class Block(NamedTuple):
+    """A block of code, with the comments directly above it."""
+
+    language: str
+    text: str
+    marks: tuple[str, ...]
+
+
+def pages() -> list[Path]:
+    """The README and all pages below ``docs``."""
+    return [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
+
+
+def hand_written() -> list[Path]:
+    """The pages without the reference, and without those that have moved."""
+    return [page for page in pages() if REFERENCE not in page.parents and not moved(read(page))]
+
+
+def for_users() -> list[Path]:
+    """The hand-written pages without those for contributors."""
+    return [page for page in hand_written() if CONTRIBUTING not in page.parents]
+
+
+def read(page: Path) -> str:
+    return page.read_text(encoding="utf-8")
+
+
+def name_of(page: Path) -> str:
+    return page.relative_to(ROOT).as_posix()
+
+
+def anchor(heading: str, separator: str = "-") -> str:
+    """How links name a heading, on git hosts and in the site."""
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", separator)
+
+
+def links(text: str) -> list[str]:
+    """Where the links of a page lead, but for those to other hosts."""
+    return [each for each in _LINK.findall(FENCE.sub("", text)) if not re.match(r"[a-z]+:", each)]
+
+
+def moved(text: str) -> dict[str, str]:
+    """For a page that has moved: former anchor -> the link below that heading; "" is the page itself."""
+    if not _MOVED.match(text):
+        return {}
+    first, *sections = re.split(r"^#{2,} ", text, flags=re.MULTILINE)
+    return {"": links(first)[0]} | {anchor(each.partition("\n")[0]): links(each)[0] for each in sections}
+
+
+def parts(text: str) -> Iterator[Block | str]:
+    """The blocks of a page, and the comments that stand on lines of their own, in their order."""
+    marks: list[str] = []
+    end = 0
+    for found in re.finditer(rf"{FENCE.pattern}|^ *<!--(?P<comment>(?s:.*?))-->", text, re.MULTILINE):
+        if text[end : found.start()].strip():
+            marks = []
+        end = found.end()
+        if found["comment"] is not None:
+            marks.append(found["comment"].strip())
+            yield marks[-1]
+        else:
+            code = re.sub(rf"(?m)^{found['indent']}", "", found["text"])
+            yield Block(found["language"], code, tuple(marks))
+            marks = []
+
+
+def example(name: str) -> str:
+    """The block below ``<!-- example: name -->``, on whichever page."""
+    blocks = (each for page in hand_written() for each in parts(read(page)) if isinstance(each, Block))
+    found = [each.text for each in blocks if f"example: {name}" in each.marks]
+    if len(found) != 1:
+        raise LookupError(f"{len(found)} blocks of the manual are the example {name!r}")
+    return found[0]
+
+
+def words(text: str) -> int:
+    """How many words a reader sees, those of code included."""
+    return sum(1 for each in _LINK.sub("", COMMENT.sub("", text)).split() if re.search(r"[^\W_]", each))

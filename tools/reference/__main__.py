@@ -1,0 +1,14 @@
+"""``python -m tools.reference``: brings the manual up to date, and names the pages that it has changed."""
+
+from __future__ import annotations
+
+from tools import manual
+from tools.reference.pages import stale
+
+manual.REFERENCE.mkdir(exist_ok=True)
+for page, text in stale().items():
+    if text is None:
+        page.unlink()
+    else:
+        page.write_text(text, encoding="utf-8")
+    print(manual.name_of(page))

@@ -1,0 +1,231 @@
+"""The pages of the Python API: each exported name with its signature and docstring."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from functools import partial
+from typing import Final, NamedTuple
+
+from tools.manual import anchor
+from tools.reference import errors, source
+from tools.reference.markdown import FindLink, code, inline, joined, prose
+from tools.reference.source import Definition
+
+_MAIN: Final = "api.md"
+_TYPES: Final = "api-types.md"
+_TITLES: Final = {
+    _MAIN: "Python API",
+    "api-aio.md": "Asynchronous API",
+    "api-serve.md": "API for Ray Serve",
+    "api-testing.md": "API for tests",
+    _TYPES: "Types that functions return",
+}
+MODULES: Final = {
+    "raftlog": _MAIN,
+    "raftlog.schemas": _MAIN,
+    "raftlog.aio": "api-aio.md",
+    "raftlog.serve": "api-serve.md",
+    "raftlog.testing": "api-testing.md",
+}
+"""Those with an ``__all__`` -> their page."""
+_MORE: Final = {
+    "raftlog.serde": (_MAIN, ("json", "string", "pydantic", "msgspec", "Serde")),
+    "raftlog.testing.pytest_plugin": (
+        "api-testing.md",
+        ("raftlog_cluster", "raftlog_log", "raftlog_connected", "raftlog_topic"),
+    ),
+}
+_BEGINNINGS: Final = {
+    _MAIN: "What `import raftlog` offers. [Settings](settings.md) and [errors](errors.md) are apart.",
+    "api-serve.md": "What `raftlog.serve` offers. It needs the extra `serve`.",
+    "api-testing.md": "A real cluster without Ray, and fixtures that pytest finds once raftlog is installed.",
+    _TYPES: "Programs get these from the [API](api.md), and do not create them.",
+}
+_INTERNAL: Final = {
+    "BatchDelivery": ("stand_for", "when_sent"),
+    "Bootstrap": ("credentials",),
+    "Consumer": ("member", "positions_for_commit"),
+    "Registry": ("connection",),
+}
+"""Members without an underscore that only raftlog's other classes use."""
+_ELSEWHERE: Final = ("raftlog.errors", "raftlog.config", "raftlog.security.settings")
+"""Modules whose classes other pages explain."""
+_WIDTH: Final = 80
+_PROTOCOLS: Final = {
+    "__enter__": "`with`",
+    "__aenter__": "`async with`",
+    "__iter__": "`for`",
+    "__aiter__": "`async for`",
+    "__await__": "`await`",
+    "__len__": "`len()`",
+    "__getitem__": "`[…]`",
+    "__contains__": "`in`",
+}
+
+
+class Entry(NamedTuple):
+    """A name on a page."""
+
+    page: str
+    title: str
+    definition: Definition
+
+
+def pages() -> dict[str, str]:
+    """File name -> text."""
+    entries = list(_exported())
+    entries += _returned(entries)
+    shown = [each for entry in entries for each in (entry, *_methods(entry))]
+    made = {}
+    for page, title in _TITLES.items():
+        beginning = _BEGINNINGS.get(page) or prose(_module_docstring("raftlog.aio"))
+        sections = (text for entry in entries if entry.page == page for text in _section(entry, shown))
+        made[page] = joined([f"# {title}", beginning, *sections])
+    return made
+
+
+def _module_docstring(module: str) -> str:
+    tree = source.parse(module)
+    assert tree is not None
+    return ast.get_docstring(tree) or ""
+
+
+def _exported() -> Iterator[Entry]:
+    """Functions first, as their module has them, then the Log, then the other classes."""
+    named = {module: (page, tuple(source.exported(module))) for module, page in MODULES.items()} | _MORE
+    for module, (page, names) in named.items():
+        entries = []
+        for name in names:
+            found = source.find(module, name)
+            if found is None and (name.startswith("__") or source.parse(f"{module}.{name}")):
+                continue  # the version, or a module
+            if found is None:
+                raise LookupError(f"the definition of {module}.{name} was not found")
+            if not found.module.endswith(".errors"):
+                prefix = "" if module.endswith("pytest_plugin") else f"{module}."
+                entries.append(Entry(page, prefix + name, found._replace(name=name)))
+        yield from sorted(entries, key=partial(_place, module))
+
+
+def _place(module: str, entry: Entry) -> tuple[int, int]:
+    found = entry.definition
+    if isinstance(found.node, ast.ClassDef):
+        return 2, found.name != "Log"
+    return found.module != module, found.node.lineno
+
+
+def _returned(entries: list[Entry]) -> list[Entry]:
+    """The classes that are not exported, but are named by what these return or have, and so on."""
+    known = {each.definition.node for each in entries}
+    waiting, found = [each.definition for each in entries], []
+    while waiting:
+        each = waiting.pop()
+        if isinstance(each.node, ast.ClassDef):
+            waiting += _public(each).values()
+        annotation = getattr(each.node, "returns", None) or getattr(each.node, "annotation", None)
+        for name in re.findall(r"\w+", ast.unparse(annotation) if annotation else ""):
+            named = source.find(each.module, name)
+            if named is not None and isinstance(named.node, ast.ClassDef) and named.node not in known:
+                known.add(named.node)
+                if named.module not in _ELSEWHERE:
+                    found.append(Entry(_TYPES, named.name, named))
+                    waiting.append(named)
+    return sorted(found, key=lambda each: (each.title, each.definition.module))
+
+
+def _public(cls: Definition) -> dict[str, Definition]:
+    internal = _INTERNAL.get(cls.name, ())
+    return {
+        name: each for name, each in source.members(cls).items() if name[0] != "_" and name not in internal
+    }
+
+
+def _methods(entry: Entry) -> list[Entry]:
+    if not isinstance(entry.definition.node, ast.ClassDef):
+        return []
+    return [
+        Entry(entry.page, f"{entry.definition.name}.{name}", each)
+        for name, each in _public(entry.definition).items()
+        if isinstance(each.node, ast.FunctionDef | ast.AsyncFunctionDef)
+    ]
+
+
+def _find_link(shown: list[Entry], entry: Entry, name: str) -> str | None:
+    """Where a name is explained that stands in the docstring of ``entry`` or of one of its methods."""
+    if name.rpartition(".")[2] in errors.classes():
+        return f"errors.md#{anchor(name.rpartition('.')[2])}"
+    is_absolute = name.startswith("raftlog.")
+    here = "api-aio.md" if "aio" in name else _MAIN if is_absolute else entry.page
+    words = name.split(".")
+    for ending in (f"{entry.definition.name}.{name}", ".".join(words[-2:]), words[-1]):
+        for page in (here, _MAIN, _TYPES):
+            for each in shown:
+                is_named = each.title.startswith("raftlog.") and each.definition.name == ending
+                if each.page == page and (each.title == ending or is_named):
+                    return f"{page}#{anchor(each.title)}"
+    return None
+
+
+def _section(entry: Entry, shown: list[Entry]) -> Iterator[str]:
+    found, find = entry.definition, partial(_find_link, shown, entry)
+    yield f"## `{entry.title}`"
+    if not isinstance(found.node, ast.ClassDef):
+        yield from (code(_signature(found)), prose(found.docstring, find))
+        return
+    members = source.members(found)
+    if "__init__" in members and "Args:" in found.docstring and entry.page != _TYPES:
+        yield code(_signature(members["__init__"]._replace(name=found.name)))
+    yield prose(found.docstring, find)
+    uses = [word for name, word in _PROTOCOLS.items() if name in members]
+    yield f"It can be used with {', '.join(uses)}." if uses else ""
+    fields = "\n".join(_fields(_public(found), find))
+    yield f"**Fields:**\n\n{fields}" if fields else ""
+    blocking = {each.title: each.definition.docstring for each in shown if each.page == _MAIN}
+    for method in _methods(entry):
+        text = method.definition.docstring
+        if entry.page != _MAIN and "\n\n" in text and blocking.get(method.title) == text:
+            text = f"As :meth:`raftlog.{method.title}`."
+        yield from (f"### `{method.title}`", code(_signature(method.definition)), prose(text, find))
+
+
+def _fields(members: dict[str, Definition], find: FindLink) -> Iterator[str]:
+    for name, each in members.items():
+        if isinstance(each.node, ast.AnnAssign | ast.Assign):
+            kind = f" (`{ast.unparse(each.node.annotation)}`)" if isinstance(each.node, ast.AnnAssign) else ""
+            said = f": {inline(each.docstring, find)}" if each.docstring else ""
+            yield f"- `{name}`{kind}{said}"
+
+
+def _signature(found: Definition) -> str:
+    node = found.node
+    if isinstance(node, ast.AnnAssign):
+        return f"{found.name}: {ast.unparse(node.annotation)}"
+    if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        return found.name
+    returns = ast.unparse(node.returns) if node.returns else "None"
+    if any(each.endswith("property") for each in source.decorators(node)):
+        return f"{found.name}: {returns}"
+    start = f"{'async ' if isinstance(node, ast.AsyncFunctionDef) else ''}def {found.name}("
+    start, end = (f"{found.name}(", ")") if node.name == "__init__" else (start, f") -> {returns}")
+    parameters = [each for each in _parameters(found.module, node.args) if each not in ("self", "cls")]
+    line = start + ", ".join(parameters) + end
+    return line if len(line) <= _WIDTH else "\n".join([start, *(f"    {each}," for each in parameters), end])
+
+
+def _parameters(module: str, given: ast.arguments) -> Iterator[str]:
+    def one(argument: ast.arg, default: ast.expr | None) -> str:
+        return ast.unparse(argument) + ("" if default is None else f" = {source.value_of(module, default)}")
+
+    positional = [*given.posonlyargs, *given.args]
+    defaults = [*[None] * (len(positional) - len(given.defaults)), *given.defaults]
+    for number, (argument, default) in enumerate(zip(positional, defaults, strict=True), 1):
+        yield one(argument, default)
+        if number == len(given.posonlyargs):
+            yield "/"
+    if given.vararg or given.kwonlyargs:
+        yield f"*{ast.unparse(given.vararg) if given.vararg else ''}"
+    yield from map(one, given.kwonlyargs, given.kw_defaults)
+    if given.kwarg:
+        yield f"**{ast.unparse(given.kwarg)}"

@@ -1,0 +1,108 @@
+"""Times, sizes and counts in the manual's sentences, taken from the source.
+
+A comment directly behind a figure names where it comes from. Git hosts and the site show only the figure::
+
+    A lease ends after 30 seconds<!-- = task_queues.SILENT_SESSION_MS --> of silence.
+
+The name is the end of a module's path and then a constant, a setting (``config.TopicConfig.segment_bytes``),
+or an argument with a default (``raftlog.start.replace_after``). It says the unit of the source, as in
+``_MS``, ``_S`` and ``_BYTES``; otherwise ``in s`` follows it. The page keeps its own unit where the number is
+whole in it. ``%`` is for fractions.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import re
+from fractions import Fraction
+from functools import cache
+from typing import Any, Final
+
+from tools.manual import FENCE, ROOT
+
+_SHORT: Final = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1}
+_LONG: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1000, "millisecond": 1}
+_SIZES: Final = {"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10, "byte": 1}
+_PERCENT: Final = {"%": Fraction(1, 100)}
+_FAMILIES: Final[dict[str, tuple[dict[str, Any], ...]]] = {
+    "ms": (_LONG, _SHORT),
+    "s": (_LONG, _SHORT),
+    "bytes": (_SIZES,),
+    "": ({"": 1}, _PERCENT),
+}
+"""The source's unit -> the units that a page may use for it."""
+_WORDS: Final = (*_LONG, "byte")
+_UNITS: Final = "|".join([*(f"{word}s?" for word in _WORDS), *_SHORT, *_SIZES, *_PERCENT])
+_FIGURE: Final = re.compile(
+    rf"(?P<figure>\d[\d,]*(?:\.\d+)?(?:\s(?P<unit>{_UNITS}))?)?(?P<comment><!-- = (?P<name>.*?) -->)"
+)
+
+
+class WrongFigure(Exception):
+    """A page names what the source does not have, or in a unit that does not fit."""
+
+
+def written(text: str) -> str:
+    """A page with its figures as the source has them."""
+    code = [each.span() for each in FENCE.finditer(text)]
+
+    def anew(found: re.Match[str]) -> str:
+        if any(start <= found.start() < end for start, end in code):
+            return found[0]
+        if found["figure"] is None:
+            raise WrongFigure(f"no figure stands directly before {found['comment']}")
+        said = figure(found["name"], found["unit"] or "")
+        return (found["figure"] if said.split() == found["figure"].split() else said) + found["comment"]
+
+    return _FIGURE.sub(anew, text)
+
+
+def figure(name: str, like: str | None = None) -> str:
+    """The value of that name with its unit: ``like``, or another of its family. None: the one that fits."""
+    name, _, stated = name.partition(" in ")
+    words = name.rpartition(".")[2].lower().split("_")
+    unit = stated or next((each for each in ("ms", "s", "bytes") if each in words), "")
+    number = Fraction(str(_value(name))) * (1000 if unit == "s" else 1)
+    if like is not None and like.removesuffix("s") in _WORDS:
+        like = like.removesuffix("s")
+    family = next((each for each in _FAMILIES.get(unit, ()) if like is None or like in each), None)
+    if family is None:
+        raise WrongFigure(f"{name} is in {unit or 'no unit'}, and the page has {like or 'none'}")
+    choices = [*([] if like is None else [like]), *family]
+    chosen = next((each for each in choices if number % family[each] == 0), choices[-1])
+    count = number / family[chosen]
+    plural = "s" if chosen in _WORDS and count != 1 else ""
+    return f"{int(count) if count.denominator == 1 else float(count):,} {chosen}{plural}".rstrip()
+
+
+def _value(name: str) -> float:
+    words, found = name.split("."), []
+    for cut in range(1, len(words)):
+        for module in _modules():
+            if f".{module}".endswith("." + ".".join(words[:cut])):
+                value: Any = importlib.import_module(module)
+                for word in words[cut:]:
+                    value = _part(value, word)
+                found += [(module, value)] if type(value) in (int, float) else []
+    if len({value for _, value in found}) != 1:
+        raise WrongFigure(f"{name} names " + (f"several numbers: {found}" if found else "no number"))
+    number: float = found[0][1]
+    return number
+
+
+def _part(whole: Any, name: str) -> Any:
+    """An attribute, or the default of a setting or an argument; None if there is none."""
+    if inspect.isfunction(whole):
+        return getattr(inspect.signature(whole).parameters.get(name), "default", None)
+    if inspect.isclass(whole):
+        fields = getattr(whole, "model_fields", None) or getattr(whole, "__dataclass_fields__", {})
+        if name in fields:
+            return fields[name].default
+    return getattr(whole, name, None)
+
+
+@cache
+def _modules() -> list[str]:
+    paths = (each.relative_to(ROOT).with_suffix("") for each in sorted((ROOT / "raftlog").rglob("*.py")))
+    return [".".join(each.parts).removesuffix(".__init__") for each in paths]

@@ -1,0 +1,39 @@
+"""The page of metrics, from their catalogue."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from raftlog.telemetry.catalogue import ALL_TOGETHER, BROKER_METRICS, CLUSTER_METRICS, Metric
+from tools.reference.markdown import inline, joined, table
+
+_BEGINNING: Final = f"""\
+# Metrics
+
+Ray exports these metrics to Prometheus, and puts `ray_` before each name. A counter only grows while its
+process runs, a gauge is the present value, and a histogram has a sample of all events. Where a metric would
+have too many series, `{ALL_TOGETHER}` stands for all topics, groups or partitions together.
+"""
+
+
+def page() -> str:
+    return joined(
+        [
+            _BEGINNING,
+            "## Metrics of the cluster",
+            "The controller reports them, with the label `cluster`.",
+            _table(CLUSTER_METRICS),
+            "## Metrics of brokers",
+            "Each broker reports them, with the labels `cluster` and `broker`.",
+            _table(BROKER_METRICS),
+        ]
+    )
+
+
+def _table(metrics: Iterable[Metric]) -> str:
+    rows = []
+    for each in sorted(metrics, key=lambda each: each.name):
+        labels = f" Further labels: {', '.join(f'`{tag}`' for tag in each.tags)}." if each.tags else ""
+        rows.append([f"`{each.name}`", each.kind.value, inline(each.description) + labels])
+    return table(["metric", "kind", "meaning"], rows)

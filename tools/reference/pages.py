@@ -1,0 +1,67 @@
+"""The pages of the reference, and which files of the manual are not as the source says."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from tools import manual
+from tools.reference import (
+    api,
+    commands,
+    environment,
+    errors,
+    figures,
+    limits,
+    metrics,
+    permissions,
+    settings,
+)
+
+COMMAND: Final = "python -m tools.reference"
+_NOTE: Final = f"<!-- Do not edit: `{COMMAND}` writes this page from the source. -->"
+_CONTENTS: Final = """\
+# Reference
+
+These pages are written from raftlog's source.
+
+- [Python API](api.md): `raftlog.start`, `Log`, producers, consumers, queues, Ray Data and tables.
+- [Asynchronous API](api-aio.md): the same with `await`.
+- [API for Ray Serve](api-serve.md) and [for tests](api-testing.md).
+- [Types](api-types.md) that functions return.
+- [Errors](errors.md), each with its cause and remedy.
+- [Commands](commands.md), with their options and exit codes.
+- [Settings](settings.md), with their defaults and Kafka's names.
+- [Environment variables](environment.md).
+- [Limits](limits.md) of sizes, names, members, partitions and times.
+- [Metrics](metrics.md) for Prometheus.
+- [Permissions](permissions.md), and the requests that need them.
+"""
+
+
+def reference() -> dict[str, str]:
+    """File name -> text."""
+    made = {
+        "README.md": _CONTENTS,
+        **api.pages(),
+        "errors.md": errors.page(),
+        "commands.md": commands.page(),
+        "settings.md": settings.page(),
+        "environment.md": environment.page(),
+        "limits.md": limits.page(),
+        "metrics.md": metrics.page(),
+        "permissions.md": permissions.page(),
+    }
+    return {name: f"{text.rstrip()}\n\n{_NOTE}\n" for name, text in made.items()}
+
+
+def stale() -> dict[Path, str | None]:
+    """The files that have to change -> their text; None for one that has to go."""
+    wanted: dict[Path, str | None] = dict.fromkeys(manual.REFERENCE.glob("*.md"))
+    wanted |= {manual.REFERENCE / name: text for name, text in reference().items()}
+    for page in manual.hand_written():
+        try:
+            wanted[page] = figures.written(manual.read(page))
+        except figures.WrongFigure as error:
+            raise figures.WrongFigure(f"{manual.name_of(page)}: {error}") from None
+    return {page: text for page, text in wanted.items() if not page.exists() or manual.read(page) != text}

@@ -1,0 +1,173 @@
+"""The page of settings, from their docstrings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from pydantic_core import PydanticUndefined
+
+from raftlog import kafka_settings
+from raftlog.config import (
+    BrokerConfig,
+    ConsumerConfig,
+    ProcessConfig,
+    ProducerConfig,
+    QueueConfig,
+    Settings,
+    TopicConfig,
+)
+from raftlog.kafka.setting_texts import docstrings
+from raftlog.security.settings import SecurityConfig
+from tools.reference.kafka_defaults import KAFKAS, SIMILAR
+from tools.reference.markdown import inline, sentence, table
+
+MODELS: Final[dict[str, type[Settings]]] = {
+    "producer": ProducerConfig,
+    "consumer": ConsumerConfig,
+    "process": ProcessConfig,
+    "queue": QueueConfig,
+    "topic": TopicConfig,
+    "broker": BrokerConfig,
+    "security": SecurityConfig,
+}
+"""By their place in the page."""
+WORKING: Final = (
+    "local.retention.bytes",
+    "local.retention.ms",
+    "errors.deadletterqueue.group.enable",
+    "flush.messages",
+)
+"""Settings of topics that are stored as Kafka writes them, and have an effect."""
+_UNITS: Final = {
+    "ms": (("day", 86_400_000), ("min", 60_000), ("s", 1000), ("ms", 1)),
+    "s": (("s", 1),),
+    "bytes": (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)),
+}
+_PAGE: Final = """\
+# Settings
+
+All settings, with their defaults. `none` means: no limit, or not set. A time or size is a text with its unit,
+such as `"7d"` or `"1GiB"`, or a number in the unit that the name has; {seconds} are seconds.
+
+Kafka's dotted names work for producers, consumers and topics, too: `log.producer(linger_ms=0)` is
+`log.producer(**{{"linger.ms": 0}})`. The last column has Kafka's name, and Kafka's default where that is
+another one. An unknown name is a `ConfigError` that suggests the right one.
+
+In Python, settings are arguments, as in `log.consumer("orders", group="billing")`, or a dictionary, as in
+`log.create_topic("orders", config={{"retention_ms": "1h"}})` and
+`raftlog.start(config={{"kafka_port": 9092}})`.
+In a shell, `raftlog topics create`, `raftlog topics alter`, `raftlog start` and `raftlog security` take
+`--config NAME=VALUE`. The [API](api.md) and the [commands](commands.md) have the arguments that are no
+settings, and [environment variables](environment.md) a page of their own.
+
+## Producers
+
+{producer}
+
+## Consumers
+
+{consumer}
+
+## `log.process`
+
+{process}
+
+## Queues
+
+{queue}
+
+## Topics
+
+`log.alter_topic` and `raftlog topics alter` change them while a topic is in use, except for `segment_bytes`,
+`flush`, and, with `flush="interval"`, `flush_interval_ms`. The number of partitions and of replicas are
+arguments of `log.create_topic`.
+
+{topic}
+
+## Brokers
+
+They hold for all brokers of a cluster, from its start on: a running cluster needs `raftlog shutdown` first.
+
+{broker}
+
+## The cluster's security
+
+`raftlog security` shows and changes them while the cluster runs; in Python, `log.describe_security` and
+`log.alter_security`.
+
+{security}
+
+## What Kafka has and raftlog has not
+
+Settings of producers, consumers and brokers are refused with these words. Those of topics are stored, because
+tools set them and look for them.
+
+{missing}
+"""
+
+
+def page() -> str:
+    seconds = " and ".join(f"`{name}`" for model in MODELS.values() for name in sorted(model.in_seconds))
+    missing = table(["Kafka's setting", "here"], _missing())
+    return _PAGE.format(seconds=seconds, missing=missing, **{place: _table(place) for place in MODELS})
+
+
+def as_text(unit_of_number: str | None, value: object) -> str:
+    """A default as people write it, with its unit."""
+    if value is None or value is PydanticUndefined:
+        return "none"
+    if isinstance(value, (str, Path)):
+        return str(value)
+    if isinstance(value, (dict, tuple)) and not value:
+        return "empty"
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        return str(value).lower()
+    for unit, size in _UNITS.get(unit_of_number or "", ()):
+        if value >= size and value % size == 0:
+            count = int(value // size)
+            return f"{count} {unit}{'s' if unit == 'day' and count > 1 else ''}"
+    return f"{value} {unit_of_number}" if unit_of_number in ("ms", "s") else str(value)
+
+
+def kafkas_name(model: type[Settings], name: str) -> str:
+    """How Kafka calls a setting that it has, too."""
+    return {ours: theirs for theirs, ours in model.kafka_names.items()}.get(name, name.replace("_", "."))
+
+
+def _table(place: str) -> str:
+    columns = 3 if place == "process" else 4
+    head = ["setting", "default", "what it does", "Kafka's, and its default"]
+    return table(head[:columns], (row[:columns] for row in _rows(place)))
+
+
+def _rows(place: str) -> Iterator[list[str]]:
+    model = MODELS[place]
+    for name, field in model.model_fields.items():
+        default = as_text(model.unit_of(name), field.default)
+        if name in KAFKAS[place]:
+            theirs, other = kafkas_name(model, name), KAFKAS[place][name]
+        else:
+            theirs, other = SIMILAR.get(name, ("", "")) if place == "broker" else ("", "")
+        differs = f": {other}" if other and other != default else ""
+        yield [f"`{name}`", default, inline(docstrings(model)[name]), theirs and f"`{theirs}`{differs}"]
+    for name in WORKING if place == "topic" else ():
+        stored = kafka_settings.STORED[name]
+        yield [f"`{name.replace('.', '_')}`", stored.default, sentence(inline(stored.meaning)), f"`{name}`"]
+
+
+def _missing() -> Iterator[list[str]]:
+    """Kafka's settings that raftlog does not have, with what errors say about them."""
+    names: dict[str, list[str]] = {}
+    for refused in (kafka_settings.PRODUCER, kafka_settings.CONSUMER, kafka_settings.BROKER):
+        for name, reason in refused.items():
+            names.setdefault(reason, []).append(f"`{name}`")
+    for name, each in kafka_settings.STORED.items():
+        if name in WORKING:
+            continue
+        only = "never" if each.default.isdigit() else each.default or "nothing"
+        reason = f"of topics: {each.meaning}" + (f"; only `{only}` is accepted" if each.why else "")
+        names.setdefault(reason, []).append(f"`{name}`")
+    for reason, same in names.items():
+        yield [", ".join(dict.fromkeys(same)), reason]
