@@ -13,7 +13,7 @@ SEED   ?= 1
 MINUTES ?= 15
 BIN    := .venv/bin
 READY  := .venv/.ready
-EXTRAS := data,metrics,serve,kafka,console,archive,tables,schemas,test,lint,examples
+EXTRAS := data,metrics,serve,kafka,console,archive,tables,schemas,test,lint,docs,examples
 BENCH  := .venv/.ready-bench
 NATS   := 2.15.3
 CONDA  := $(shell command -v micromamba || command -v mamba || command -v conda)
@@ -32,7 +32,7 @@ WORKERS := -n $(shell n=$$(($$(nproc) * 3 / 2)); echo $$((n < 8 ? n : 8)))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all lowest fuzz static lint types imports deps core quick on-ray unit ray-tests simulate seeds planted published world format bench bench-full bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all lowest fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world format bench bench-full bench-check screenshots constraints clean
 
 help:  ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -76,8 +76,8 @@ test-all: $(READY)  ## Everything: `make test`, the slow tests, all tests on Ray
 	@$(MAKE) --no-print-directory world
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target ray-tests simulate
 
-static: $(READY)  ## Style, types, layers, dependencies, and the Raft core's every branch, side by side
-	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target types core lint imports deps
+static: $(READY)  ## Style, types, layers, dependencies, the manual's links, and the Raft core's every branch, side by side
+	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target types core lint imports deps docs
 
 lint: $(READY)  ## Format and style (ruff), and the house rules
 	$(SAY) "ruff: format and lint"
@@ -96,6 +96,13 @@ imports: $(READY)  ## Which package may import which (import-linter)
 deps: $(READY)  ## Declared dependencies are the imported ones (deptry)
 	$(SAY) "deptry: declared against imported dependencies"
 	@$(BIN)/deptry . > .venv/deptry.txt 2>&1 || { cat .venv/deptry.txt; exit 1; }
+
+docs: $(READY)  ## The manual as a site with search, in build/site; a dead link or anchor fails (MkDocs)
+	$(SAY) "mkdocs: the manual and its links"
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build > .venv/mkdocs.txt 2>&1 || { cat .venv/mkdocs.txt; exit 1; }
+
+reference: $(READY)  ## Write docs/reference, and the figures of the other pages, anew from the source
+	@$(BIN)/python -m tools.reference
 
 core: $(READY)  ## The Raft core's own tests, which must take its every branch
 	$(SAY) "pytest and coverage: the Raft core, every branch"

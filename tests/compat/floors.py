@@ -12,7 +12,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.version import Version
 
-FOR_DEVELOPERS = ("test", "lint", "examples", "bench")
+FOR_DEVELOPERS = ("test", "lint", "docs", "examples", "bench")
 
 
 def untried() -> Iterator[str]:

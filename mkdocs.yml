@@ -1,0 +1,74 @@
+# The manual as a site with search: `make docs` builds it in build/site, and fails on a dead link or anchor.
+# Paths are those of the repository (tools/site.py).
+site_name: raftlog
+site_dir: build/site
+use_directory_urls: false
+strict: true
+hooks: [tools/site.py]
+watch: [README.md]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false  # they would come from another host
+  icon: {logo: material/text-box-multiple-outline}
+  features: [content.code.copy, navigation.footer, navigation.indexes]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+extra: {generator: false}
+
+plugins:
+  - search:
+      separator: '[\s\-,:;!?=\[\]()"`/]+|\.(?!\d)'
+      pipeline: [stemmer, stopWordFilter, trimmer]
+
+markdown_extensions:
+  - toc: {permalink: true, toc_depth: 3}
+  - pymdownx.highlight
+  - pymdownx.superfences
+
+nav:
+  - Start: README.md
+  - docs/GUIDE.md
+  - docs/SEMANTICS.md
+  - docs/QUEUES.md
+  - docs/PIPELINES.md
+  - docs/TABLES.md
+  - docs/SERVE.md
+  - docs/KAFKA_CLIENTS.md
+  - docs/FROM_KAFKA.md
+  - docs/CONSOLE.md
+  - docs/OPERATIONS.md
+  - docs/SECURITY.md
+  - docs/ARCHIVE.md
+  - docs/GLOSSARY.md
+  - docs/PERFORMANCE.md
+  - docs/PUBLISHED.md
+  - Changelog: CHANGELOG.md
+  - Reference:
+      - docs/reference/README.md
+      - docs/reference/api.md
+      - docs/reference/api-aio.md
+      - docs/reference/api-serve.md
+      - docs/reference/api-testing.md
+      - docs/reference/api-types.md
+      - docs/reference/errors.md
+      - docs/reference/commands.md
+      - docs/reference/settings.md
+      - docs/reference/environment.md
+      - docs/reference/limits.md
+      - docs/reference/metrics.md
+      - docs/reference/permissions.md
+  - For contributors:
+      - docs/ARCHITECTURE.md
+      - docs/DIVERGENCE.md
+      - docs/FORMAT.md
+      - docs/LAYOUTS.md
+      - docs/REQUESTS.md
+      - docs/TESTING.md
