@@ -29,20 +29,37 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from raftlog.extras import importing
 from raftlog.former_paths import find_moved_modules
+from raftlog.units import Size, Span, number_in, seconds_of
 
 if TYPE_CHECKING:
     import pyarrow as pa
     from ray.data import Dataset
 
-    from raftlog import aio, config, errors, serde, serve, testing
-    from raftlog.client.admin.health import Health
+    from raftlog import aio, config, errors, schemas, serde, serve, testing
+    from raftlog.client.admin.descriptions import (
+        BrokerDescription,
+        ClusterDescription,
+        GroupDescription,
+        GroupOffsetDescription,
+        MemberDescription,
+        PartitionDescription,
+        TopicDescription,
+    )
+    from raftlog.client.admin.health import Health, Problem
+    from raftlog.client.admin.queues import QueueDescription, QueuePartitionDescription
+    from raftlog.client.admin.schedules import ScheduleDescription
+    from raftlog.client.admin.security import QuotaDescription, SecurityDescription
+    from raftlog.client.admin.transactions import OpenTransaction, TransactionDescription
     from raftlog.client.log import Log
     from raftlog.client.processing.outcome import Processing
     from raftlog.client.processing.work import Output, ProcessStats
     from raftlog.client.producer.delivery import BatchDelivery, Delivery
     from raftlog.client.queue.blocking import Queue
+    from raftlog.client.queue.dead_letter_admin import DeadLetter, LetterOutcome
     from raftlog.client.queue.task import Task, TaskStatus
+    from raftlog.client.queue.task_admin import TaskDetails
     from raftlog.client.runs.blocking import Run
     from raftlog.client.sync.consumer import Consumer
     from raftlog.client.sync.producer import Producer, Transaction
@@ -63,24 +80,42 @@ if TYPE_CHECKING:
 __all__ = [
     "BatchDelivery",
     "BatchRange",
+    "BrokerDescription",
+    "ClusterDescription",
     "Consumer",
+    "DeadLetter",
     "Delivery",
+    "GroupDescription",
+    "GroupOffsetDescription",
     "Health",
+    "LetterOutcome",
     "Log",
+    "MemberDescription",
+    "OpenTransaction",
     "Output",
+    "PartitionDescription",
+    "Problem",
     "ProcessStats",
     "Processing",
     "Producer",
     "Queue",
+    "QueueDescription",
+    "QueuePartitionDescription",
+    "QuotaDescription",
     "RaftlogError",
     "Record",
     "RecordMetadata",
     "Run",
+    "ScheduleDescription",
+    "SecurityDescription",
     "Table",
     "Task",
+    "TaskDetails",
     "TaskStatus",
+    "TopicDescription",
     "TopicPartition",
     "Transaction",
+    "TransactionDescription",
     "__version__",
     "aio",
     "config",
@@ -91,6 +126,7 @@ __all__ = [
     "offsets_of",
     "parquet_files",
     "read_topic",
+    "schemas",
     "serde",
     "serve",
     "shutdown",
@@ -108,24 +144,42 @@ find_moved_modules()
 _FROM = {
     "BatchDelivery": "raftlog.client.producer.delivery",
     "BatchRange": "raftlog.record.types",
+    "BrokerDescription": "raftlog.client.admin.descriptions",
+    "ClusterDescription": "raftlog.client.admin.descriptions",
     "Consumer": "raftlog.client.sync.consumer",
+    "DeadLetter": "raftlog.client.queue.dead_letter_admin",
     "Delivery": "raftlog.client.producer.delivery",
+    "GroupDescription": "raftlog.client.admin.descriptions",
+    "GroupOffsetDescription": "raftlog.client.admin.descriptions",
     "Health": "raftlog.client.admin.health",
+    "LetterOutcome": "raftlog.client.queue.dead_letter_admin",
     "Log": "raftlog.client.log",
+    "MemberDescription": "raftlog.client.admin.descriptions",
+    "OpenTransaction": "raftlog.client.admin.transactions",
     "Output": "raftlog.client.processing.work",
+    "PartitionDescription": "raftlog.client.admin.descriptions",
+    "Problem": "raftlog.client.admin.health",
     "ProcessStats": "raftlog.client.processing.work",
     "Processing": "raftlog.client.processing.outcome",
     "Producer": "raftlog.client.sync.producer",
     "Queue": "raftlog.client.queue.blocking",
+    "QueueDescription": "raftlog.client.admin.queues",
+    "QueuePartitionDescription": "raftlog.client.admin.queues",
+    "QuotaDescription": "raftlog.client.admin.security",
     "RaftlogError": "raftlog.errors",
     "Record": "raftlog.record.types",
     "RecordMetadata": "raftlog.record.types",
     "Run": "raftlog.client.runs.blocking",
+    "ScheduleDescription": "raftlog.client.admin.schedules",
+    "SecurityDescription": "raftlog.client.admin.security",
     "Table": "raftlog.client.sync.table",
     "Task": "raftlog.client.queue.task",
+    "TaskDetails": "raftlog.client.queue.task_admin",
     "TaskStatus": "raftlog.client.queue.task",
+    "TopicDescription": "raftlog.client.admin.descriptions",
     "TopicPartition": "raftlog.record.types",
     "Transaction": "raftlog.client.sync.producer",
+    "TransactionDescription": "raftlog.client.admin.transactions",
 }
 _SUBMODULES = frozenset({"schemas", "aio", "config", "console", "errors", "serde", "serve", "testing"})
 
@@ -136,7 +190,7 @@ def start(
     data_dir: str | Path | None = None,
     ephemeral: bool = False,
     brokers_per_node: int = 1,
-    replace_after: float = 30.0,
+    replace_after: Span = 30.0,
     config: Mapping[str, Any] | BrokerConfig | None = None,
     new: bool = False,
     kafka_port: int | None = None,
@@ -197,7 +251,7 @@ def start(
         data_dir=data_dir,
         ephemeral=ephemeral,
         brokers_per_node=brokers_per_node,
-        replace_after=replace_after,
+        replace_after=seconds_of(replace_after, "replace_after"),
         config=config,
         new=new,
         kafka_port=kafka_port,
@@ -352,7 +406,8 @@ def read_topic(
         ArchiveUnavailable, ArchiveRefused: the archive cannot be read.
         DeserializationError: (from the Dataset) with on_error="raise", a record does not fit.
     """
-    from raftlog.data import source
+    with importing("read_topic", "data"):
+        from raftlog.data import source
 
     return source.read_topic(
         topics,
@@ -387,7 +442,8 @@ def offsets_of(ds: Dataset) -> Offsets:
     Raises:
         ConfigError: the Dataset reads no topic, or reads one twice up to different offsets.
     """
-    from raftlog.data import source
+    with importing("offsets_of", "data"):
+        from raftlog.data import source
 
     return source.offsets_of(ds)
 
@@ -404,7 +460,7 @@ def write_topic(
     semantics: Literal["exactly-once", "at-least-once"] = "exactly-once",
     commit: Commit | None = None,
     compression: Literal["none", "lz4", "zstd"] = "lz4",
-    transaction_timeout_ms: int | None = None,
+    transaction_timeout_ms: Span | None = None,
     log: Log | None = None,
     null_timestamp: Literal["now", "none"] = "now",
     schema: Schema | None = None,
@@ -452,7 +508,8 @@ def write_topic(
         InvalidRecord, RecordTooLarge, UnknownPartition: a row cannot be a record. Nothing was written.
         UnknownTopic, ConfigError, NotRunning, ConnectionLost, RequestTimeout.
     """
-    from raftlog.data import sink
+    with importing("write_topic", "data"):
+        from raftlog.data import sink
 
     sink.write_topic(
         ds,
@@ -468,7 +525,7 @@ def write_topic(
         semantics=semantics,
         commit=commit,
         compression=compression,
-        transaction_timeout_ms=transaction_timeout_ms,
+        transaction_timeout_ms=number_in("ms", transaction_timeout_ms, "transaction_timeout_ms"),
         log=log,
     )
 
@@ -481,8 +538,8 @@ def stream(
     columns: Sequence[str] | None = None,
     isolation: Isolation = "read_committed",
     max_rows: int = 1_000_000,
-    max_bytes: int = 256 * 1024 * 1024,
-    max_seconds: float = 1.0,
+    max_bytes: Size = 256 * 1024 * 1024,
+    max_seconds: Span = 1.0,
     until: Literal["end"] | None = None,
     log: Log | None = None,
     schema: Schema | None = None,
@@ -525,7 +582,8 @@ def stream(
         StaleOffsets: (from the iterator) another process has committed offsets of the group.
         As :func:`read_topic`.
     """
-    from raftlog.data import streaming
+    with importing("stream", "data"):
+        from raftlog.data import streaming
 
     return streaming.stream(
         topics,
@@ -534,8 +592,8 @@ def stream(
         columns=columns,
         isolation=isolation,
         max_rows=max_rows,
-        max_bytes=max_bytes,
-        max_seconds=max_seconds,
+        max_bytes=number_in("bytes", max_bytes, "max_bytes"),
+        max_seconds=seconds_of(max_seconds, "max_seconds"),
         until=until,
         log=log,
         schema=schema,
@@ -606,9 +664,10 @@ def write_iceberg(
         Busy: others have committed to the table before each attempt, for minutes. Nothing was written.
         ConfigError, ConnectionLost, NotRunning, RequestTimeout.
     """
-    from raftlog.data.tables import iceberg_files
-    from raftlog.data.tables.changes import keyed_by
-    from raftlog.data.tables.creation import creation_of
+    with importing("write_iceberg", "data,tables"):
+        from raftlog.data.tables import iceberg_files
+        from raftlog.data.tables.changes import keyed_by
+        from raftlog.data.tables.creation import creation_of
 
     creation, keyed = creation_of(create, partition_by), keyed_by(key, delete, changes)
     iceberg_files.write_iceberg(ds, table, catalog, branch, creation, keyed, commit, log, options)
@@ -642,9 +701,10 @@ def write_delta(
     Raises:
         As :func:`write_iceberg`.
     """
-    from raftlog.data.tables import delta_files
-    from raftlog.data.tables.changes import keyed_by
-    from raftlog.data.tables.creation import creation_of
+    with importing("write_delta", "data,tables"):
+        from raftlog.data.tables import delta_files
+        from raftlog.data.tables.changes import keyed_by
+        from raftlog.data.tables.creation import creation_of
 
     creation, keyed = creation_of(create, partition_by), keyed_by(key, delete, changes)
     delta_files.write_delta(ds, table, storage_options, creation, keyed, commit, log, options)
@@ -676,7 +736,8 @@ def write_parquet(
         ArchiveUnavailable, ArchiveRefused: the store does not take the files. Nothing was written.
         ConfigError, ConnectionLost, NotRunning, RequestTimeout.
     """
-    from raftlog.data.tables import parquet_files as files
+    with importing("write_parquet", "data"):
+        from raftlog.data.tables import parquet_files as files
 
     files.write_parquet(ds, folder, create=create, commit=commit, log=log, **options)
 
@@ -688,7 +749,8 @@ def parquet_files(folder: str) -> list[str]:
     Raises:
         ConfigError, ConnectionLost, ArchiveRefused: the folder cannot be read.
     """
-    from raftlog.data.tables import parquet
+    with importing("parquet_files", "data"):
+        from raftlog.data.tables import parquet
 
     return parquet.parquet_files(folder)
 

@@ -64,10 +64,12 @@ from raftlog.errors import Closed, ConfigError
 from raftlog.names import names_of, validate_topic_name
 from raftlog.record.types import Record
 from raftlog.serde import Serde, json
+from raftlog.units import Span, seconds_of
 
 __all__ = [
     "Consumer",
     "Log",
+    "Processing",
     "Producer",
     "Queue",
     "Run",
@@ -85,7 +87,7 @@ async def start(
     data_dir: str | Path | None = None,
     ephemeral: bool = False,
     brokers_per_node: int = 1,
-    replace_after: float = 30.0,
+    replace_after: Span = 30.0,
     config: Mapping[str, Any] | BrokerConfig | None = None,
     new: bool = False,
     kafka_port: int | None = None,
@@ -102,7 +104,7 @@ async def start(
         data_dir=data_dir,
         ephemeral=ephemeral,
         brokers_per_node=brokers_per_node,
-        replace_after=replace_after,
+        replace_after=seconds_of(replace_after, "replace_after"),
         config=config,
         new=new,
         kafka_port=kafka_port,
@@ -226,7 +228,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         return table
 
     def run(
-        self, name: str, serde: Serde[Any] | None = None, *, retention_ms: int | None = RETENTION_MS
+        self, name: str, serde: Serde[Any] | None = None, *, retention_ms: Span | None = RETENTION_MS
     ) -> Run:
         """As :meth:`raftlog.Log.run`; use it in an ``async with``, which takes over the run."""
         run = Run(self._connected(), name, serde or json, retention_ms)

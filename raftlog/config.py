@@ -3,8 +3,10 @@
 There is one model for each of them. Settings have Python names (``retention_ms``). Kafka's dotted names work
 too (``retention.ms``), even if the Python name is another word (``batch.size`` is ``batch_bytes``). Every
 invalid setting is a ConfigError that names it. For an unknown name, the error suggests the most similar one,
-or says what raftlog has instead. Names end with their unit: ``_ms`` is milliseconds, ``_bytes`` is bytes.
-Such settings also take texts with a unit, such as "7d" and "1GiB" (``raftlog.units``).
+or says what raftlog has instead.
+
+Times and sizes may be texts with a unit, such as "7d" and "1GiB" (``raftlog.units``). A bare number is
+milliseconds if the name has ``_ms``, bytes if it has ``_bytes``, and seconds for all other times.
 """
 
 from __future__ import annotations
@@ -342,6 +344,15 @@ class TopicConfig(Settings):
     def is_compacted(self) -> bool:
         """Whether compaction removes records that have a newer one of the same key."""
         return "compact" in self.cleanup_policy
+
+    @property
+    def doubt(self) -> str | None:
+        """What looks like a slip that would remove records far too early; None: nothing does."""
+        ms = self.retention_ms or 0
+        is_odd = ms % 1000 or (ms % 86_400 == 0 and ms % 60_000)  # 3600 and 604800, or the seconds of 5 days
+        if is_odd and ms < DAY_MS and self.has_retention:
+            return f"retention_ms={ms} keeps records for only {units.say('ms', ms)}; a week is written 7d"
+        return None
 
     @property
     def has_retention(self) -> bool:

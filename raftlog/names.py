@@ -16,6 +16,8 @@ ID_LENGTH_MAX: Final = 1_000
 _TOPIC_NAME: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _NAME_CHARS_MAX: Final = 249
 _DIGEST_CHARS: Final = 12
+_SIMILAR_MIN: Final = 0.75
+"""One wrong letter of four."""
 
 
 def names_of(topics: Iterable[Any]) -> tuple[Any, ...]:
@@ -37,6 +39,15 @@ def validate_topic_name(name: object) -> str:
             f"invalid topic name {name!r}: 1 to 249 characters of a-z A-Z 0-9 . _ - and not '.' or '..'"
         )
     return name
+
+
+def did_you_mean(name: str, known: Iterable[str]) -> str:
+    """The end of a message about a name that does not exist: ": did you mean 'orders'?", or nothing."""
+    import difflib
+
+    by_folded = {each.casefold()[:_NAME_CHARS_MAX]: each for each in sorted(known) if each != name}
+    close = difflib.get_close_matches(name.casefold()[:_NAME_CHARS_MAX], by_folded, 1, _SIMILAR_MIN)
+    return f": did you mean {by_folded[close[0]]!r}?" if close else ""
 
 
 def name_with_ending(source: str, ending: str) -> str:

@@ -450,3 +450,10 @@ def test_data_lives_in_the_users_folder_one_folder_per_cluster(monkeypatch: pyte
     monkeypatch.setenv("XDG_DATA_HOME", "/users/me/data")
     assert default_data_dir() != default_data_dir("other")
     assert default_data_dir("other").parts[-2:] == ("raftlog", "other")
+
+
+def test_a_retention_in_seconds_or_days_is_doubted() -> None:
+    doubts = {each: TopicConfig(retention_ms=each).doubt for each in (7, 3600, 604_800, 432_000)}
+    assert all(doubts.values())
+    assert "only 10m4s800ms" in doubts[604_800]
+    assert not any(TopicConfig(retention_ms=each).doubt for each in (None, 0, 5000, "1h", "7d", 86_400_001))

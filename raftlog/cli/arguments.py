@@ -1,8 +1,8 @@
-"""Spares commands the import of pydantic.
+"""Changes what Typer has no switch for: it spares commands the import of pydantic, and corrects their help.
 
 Typer has pydantic check all arguments, also those that were not given. To import it takes longer than to list
-topics, and it changes neither texts nor defaults. Typer has no switch for this, so a function of its own is
-replaced, in the releases whose function that is known to be.
+topics, and it changes neither texts nor defaults. So a function of Typer's own is replaced, in the releases
+whose function that is known to be.
 """
 
 from __future__ import annotations
@@ -44,3 +44,11 @@ def check_less() -> None:
         name = "build_runtime_param"
         make = getattr(core, name)
         setattr(core, name, lambda described: _Check(described, make))
+
+
+def hide_types_of_flags() -> None:
+    """Have the help show "--follow" and not "--follow <bool>", after which people type "--follow true"."""
+    name = "display_type_rich"
+    show = getattr(core.TyperOption, name, None)
+    if show is not None:  # releases without it show no type
+        setattr(core.TyperOption, name, lambda option, ctx: None if option.is_flag else show(option, ctx))

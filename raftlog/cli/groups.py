@@ -224,5 +224,7 @@ def _target(text: str, topic: str, partitions: list[int] | None) -> ResetTo:
         return "latest"
     moment = parse_time(text, now_ms=time.time_ns() // 1_000_000)
     if moment is None:
-        raise ConfigError(f"--to {text!r} is not earliest, latest, an offset or a time")
+        raise ConfigError(
+            f"--to {text!r} is not earliest, latest, an offset or a time", hint=f"a time is {TIMES_HELP}"
+        )
     return moment

@@ -44,7 +44,7 @@ from raftlog.cli import (
     verify,
     work,
 )
-from raftlog.cli.arguments import check_less
+from raftlog.cli.arguments import check_less, hide_types_of_flags
 from raftlog.cli.session import abandon_stdout, log_in, print_error, stdout
 from raftlog.errors import RaftlogError
 
@@ -77,6 +77,7 @@ class QuietGroup(TyperGroup):
 
 
 check_less()
+hide_types_of_flags()
 app = typer.Typer(
     cls=QuietGroup,
     name="raftlog",

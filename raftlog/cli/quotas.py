@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
 from raftlog.cli.completion import complete_user
+from raftlog.cli.security import doubt_user
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.cli.topics import parse_settings
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, PermissionDenied
+from raftlog.units import number_in, say_size
 
 if TYPE_CHECKING:
     from raftlog.client.admin.security import QuotaDescription
@@ -59,7 +62,7 @@ def list_quotas(ctx: typer.Context, cluster: ClusterOption = "default", as_json:
         return
     rows = Table("user", "client id", *LIMITS, right=frozenset(LIMITS), names=("client id", "user"))
     for quota in sorted(quotas, key=lambda each: (each.user or "", each.client_id or "")):
-        limits = [f"{quota.limits[name]:,.10g}" if name in quota.limits else "" for name in LIMITS]
+        limits = [_shown(name, quota.limits[name]) if name in quota.limits else "" for name in LIMITS]
         rows.add_row(_who(quota.user), _who(quota.client_id), *limits)
     console().print(rows, markup=False)
 
@@ -75,7 +78,7 @@ def set_quota(
         list[str],
         typer.Argument(
             metavar="LIMIT=VALUE...",
-            help="producer_byte_rate and consumer_byte_rate: bytes per second, such as 10M. "
+            help="producer_byte_rate and consumer_byte_rate: bytes per second, such as 10MB. "
             "request_percentage: time of the broker.",
             autocompletion=_complete_limit,
         ),
@@ -87,7 +90,7 @@ def set_quota(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Limit a user, a client id, or both together: `raftlog quotas set producer_byte_rate=10M --user ann`."""
+    """Limit a user, a client id, or both: `raftlog quotas set producer_byte_rate=10MB --user ann`."""
     values: dict[str, float | None] = {
         name: _parse_number(name, text) for name, text in parse_settings(limits).items()
     }
@@ -136,13 +139,16 @@ def _change(
 ) -> None:
     """Change these limits; None: remove all."""
     with connected(ctx, cluster) as log:
+        if key.user and limits is not None and any(limits.values()):
+            with contextlib.suppress(PermissionDenied):  # who may set quotas need not see the users
+                doubt_user(f"User:{key.user}", log.describe_security().users)
         if limits is None:
             limits = dict.fromkeys(_limits_of(log.describe_security().quotas, key))
         found = log.set_quota(limits, user=key.user, client_id=key.client_id)
     if as_json:
         print_json({**key._asdict(), "limits": found})
         return
-    shown = ", ".join(f"{name} {value:,.10g}" for name, value in found.items())
+    shown = ", ".join(f"{name} {_shown(name, value)}" for name, value in found.items())
     console().print(shown or "no limits are left", markup=False)
 
 
@@ -153,9 +159,19 @@ def _limits_of(quotas: list[QuotaDescription], key: _Key) -> list[str]:
     raise ConfigError("there are no such limits: `raftlog quotas list` shows those that exist")
 
 
+def _shown(name: str, limit: float) -> str:
+    from raftlog.client.admin.security import is_byte_rate
+
+    return say_size(int(limit)) if is_byte_rate(name) and limit % 1 == 0 else f"{limit:,.10g}"
+
+
 def _parse_number(name: str, text: str) -> float:
+    from raftlog.client.admin.security import is_byte_rate
+
     unit = _UNITS.get(text[-1:].lower(), 1)
     try:
         return float(text if unit == 1 else text[:-1]) * unit
     except ValueError:
-        raise ConfigError(f"{name}={text}: the limit is a number, such as 500000, 500k or 10M") from None
+        if not is_byte_rate(name):
+            raise ConfigError(f"{name}={text}: the limit is a number") from None
+    return float(number_in("bytes", text.removesuffix("/s"), name))

@@ -29,6 +29,7 @@ import msgspec
 
 from raftlog.client.cluster.connections import Bootstrap
 from raftlog.environment import Environment, default_state_dir
+from raftlog.raylets import raylets
 
 logger = logging.getLogger("raftlog.cli")
 
@@ -160,19 +161,17 @@ def _present_ray() -> str | None:
     """What decides which Ray a command finds. None: there is none.
 
     That is RAY_ADDRESS. Without it, Ray looks for its processes on this machine, and into the file in which
-    the last ``ray start`` has left its address.
+    the last ``ray start`` has left its address. That file adds nothing if it names the only cluster of these
+    processes, so it may as well be cleaned away with /tmp.
     """
     named = os.environ.get("RAY_ADDRESS")
     if named and named != "auto":
         return named
-    found = []
-    for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it has just ended
-            if (process / "comm").read_bytes() != b"raylet\n":
-                continue
-            words = (process / "cmdline").read_text(errors="replace").split("\0")
-            found += [f"{process.name}{word}" for word in words if word.startswith("--gcs-address=")]
+    running = raylets()
+    found = [f"{each.pid}--gcs-address={each.head}" for each in running]
     folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"
     with contextlib.suppress(OSError):
-        found.append((Path(folder) / "ray" / "ray_current_cluster").read_text(errors="replace").strip())
+        recorded = (Path(folder) / "ray" / "ray_current_cluster").read_text(errors="replace").strip()
+        if {each.head for each in running} != {recorded}:
+            found.append(recorded)
     return " ".join(sorted(found)) or None

@@ -37,7 +37,7 @@ def set_schedule(
         typer.Option("--cron", metavar="LINE", help="When, as in a crontab: '30 7 * * MON-FRI'."),
     ] = None,
     every: Annotated[
-        str | None, typer.Option("--every", metavar="SPAN", help="Instead, an interval: 90s, 30m, 2h, 1d.")
+        str | None, typer.Option("--every", metavar="TIME", help="Instead, an interval: 90s, 30m, 2h, 1d.")
     ] = None,
     timezone: Annotated[
         str, typer.Option("--timezone", metavar="ZONE", help="Of the cron line, such as Europe/Berlin.")

@@ -21,6 +21,7 @@ from raftlog.cli.session import (
 from raftlog.cli.tables import Table
 from raftlog.cli.topics import parse_settings
 from raftlog.errors import ConfigError
+from raftlog.units import say_setting
 
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig
@@ -116,7 +117,7 @@ def ca(
 def _print_settings(settings: SecurityConfig) -> None:
     rows = Table("setting", "value", "")
     for name, value in settings.model_dump(mode="json").items():
-        text = ", ".join(map(str, value)) if isinstance(value, list) else str(value or "")
+        text = ", ".join(map(str, value)) if isinstance(value, list) else say_setting(name, value or "")
         rows.add_row(name, text or "-", "" if name in settings.model_fields_set else "default")
     console().print(rows, markup=False)
 

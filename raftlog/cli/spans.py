@@ -28,4 +28,5 @@ def span_parser(least_s: float = 0.0) -> Callable[[Any], float]:
 
 def span_option(*names: str, help: str, least_s: float = 0.0, **options: Any) -> Any:
     """An option for ``Annotated[float, …]``, whose value is seconds."""
-    return typer.Option(*names, metavar="TIME", parser=span_parser(least_s), help=help, **options)
+    text = f"{help} As 90s, 30m or 2h; a bare number is seconds."
+    return typer.Option(*names, metavar="TIME", parser=span_parser(least_s), help=text, **options)

@@ -18,12 +18,14 @@ from raftlog.cli.session import (
     connected,
     console,
     print_json,
+    say,
     waiting_for,
 )
-from raftlog.cli.status import is_under_replicated, partitions_table
+from raftlog.cli.status import is_under_replicated, partitions_table, replicas_table
 from raftlog.cli.tables import Cell, Table, shortened, width_of
 from raftlog.cli.times import TIMES_HELP, check_number, parse_time, say_time
 from raftlog.errors import ConfigError
+from raftlog.units import about_size, say_setting
 
 if TYPE_CHECKING:
     from raftlog.client.admin.activity import TopicActivity
@@ -123,7 +125,7 @@ def topics_table(topics: list[TopicDescription], activities: list[TopicActivity]
 def _activity_cells(activity: TopicActivity) -> list[Cell]:
     rate, readers = activity.records_per_s, activity.readers
     return [
-        f"{_size(activity.topic) / 1e6:,.1f} MB",
+        about_size(_size(activity.topic)),
         "?" if rate is None else f"{rate:,.1f}",
         "?" if readers is None else Behind(readers),
     ]
@@ -169,9 +171,7 @@ def create(
     ] = "auto",
     config: Annotated[
         list[str] | None,
-        typer.Option(
-            "--config", metavar="KEY=VALUE", help="A setting, such as retention_ms=86400000. Repeatable."
-        ),
+        typer.Option("--config", metavar="KEY=VALUE", help="A setting, such as retention_ms=7d. Repeatable."),
     ] = None,
     exist_ok: Annotated[bool, typer.Option("--exist-ok", help="Accept a topic that is there.")] = False,
 ) -> None:
@@ -221,6 +221,9 @@ def alter(
             raise ConfigError(f"{name} is in --config and in --reset")
         settings[name] = None
     with connected(ctx, cluster) as log:
+        if not settings and partitions is None and factor is None:
+            log.describe_topic(topic)
+            say("warning: nothing is changed without --config, --reset, --partitions or --replication-factor")
         if settings:
             log.alter_topic(topic, settings)
             console().print(f"topic {topic} has its new settings")
@@ -249,9 +252,12 @@ def describe(
     out = console()
     out.print(f"topic [bold]{described.name}[/bold]")
     for key, value in sorted(described.config.items()):
-        out.print(f"  {key} = {value}", markup=False)
+        out.print(f"  {key} = {say_setting(key, value)}", markup=False)
     out.print()
     out.print(partitions_table([described]))
+    if (lagging := replicas_table([described])) is not None:
+        out.print()
+        out.print(lagging)
 
 
 @app.command("delete-records")
@@ -302,7 +308,9 @@ def _before(text: str, topic: str, partitions: list[int] | None) -> Before:
         return "latest"
     moment = parse_time(text, now_ms=time.time_ns() // 1_000_000)
     if moment is None:
-        raise ConfigError(f"--before {text!r} is not latest, an offset or a time")
+        raise ConfigError(
+            f"--before {text!r} is not latest, an offset or a time", hint=f"a time is {TIMES_HELP}"
+        )
     return moment
 
 

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json
+from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError
+from raftlog.units import about_span, say_span
 
 if TYPE_CHECKING:
     from raftlog.client.admin.transactions import TransactionDescription
@@ -57,7 +58,7 @@ def list_transactions(
             each.transactional_id,
             each.state,
             _since(each.start_ms),
-            f"{each.timeout_ms / 1000:g} s",
+            say_span(each.timeout_ms / 1000),
             str(len(each.partitions)),
             str(len(each.groups)),
         )
@@ -119,7 +120,7 @@ def _print(found: TransactionDescription) -> None:
         + ("unknown" if found.coordinator is None else f"broker {found.coordinator}")
     )
     if found.state in OPEN:
-        out.print(f"open for {_since(found.start_ms)}, aborted after {found.timeout_ms / 1000:g} s")
+        out.print(f"open for {_since(found.start_ms)}, aborted after {say_span(found.timeout_ms / 1000)}")
     rows = Table("enlisted", "partition", right=frozenset({"partition"}), names=("enlisted",))
     for topic, index in found.partitions:
         rows.add_row(topic, str(index))
@@ -155,6 +156,8 @@ def abort(
             if not yes:
                 typer.confirm(f"Abort what {transactional_id} has open ({found.state})?", abort=True)
             log.abort_transaction(transactional_id)
+            if found.state not in OPEN:
+                say(f"warning: {transactional_id} had no open transaction ({found.state})")
         else:
             if topic is None or partition is None or producer_id is None or epoch is None:
                 raise ConfigError(
@@ -167,4 +170,4 @@ def abort(
 
 
 def _since(start_ms: int) -> str:
-    return "-" if not start_ms else f"{max(time.time() - start_ms / 1000, 0.0):.1f} s"
+    return "-" if not start_ms else about_span(max(time.time() - start_ms / 1000, 0.0))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 from typing import Annotated, Final
@@ -20,7 +21,7 @@ from raftlog.cli.session import (
     say,
 )
 from raftlog.cli.tables import Table
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, PermissionDenied
 from raftlog.telemetry.visible import shell_command
 
 app = typer.Typer(
@@ -73,7 +74,12 @@ def add(ctx: typer.Context, user: UserArgument, cluster: ClusterOption = "defaul
     password = _password(user, ctx.args)
     with connected(ctx, cluster) as log:
         log.add_user(user, password)
-    console().print(f"user {user} can log in", markup=False)
+        console().print(f"user {user} can log in", markup=False)
+        with contextlib.suppress(PermissionDenied):  # who may add users need not see the settings
+            if log.describe_security().settings.login != "required":
+                named = None if cluster == "default" else cluster
+                require = shell_command("raftlog security", login="required", cluster=named)
+                say(f"others still get in without a login, until {require}")
 
 
 @app.command(context_settings=_TAKES_PASSWORD)

@@ -16,6 +16,7 @@ import typer
 from raftlog.cli.completion import complete_topic
 from raftlog.cli.interrupts import leave_to_command
 from raftlog.cli.session import ClusterOption, connected, print_error, stdout
+from raftlog.cli.spans import span_option
 from raftlog.errors import ConfigError, RequestTimeout
 
 if TYPE_CHECKING:
@@ -28,6 +29,10 @@ _GOODBYE_S: Final = 1.0
 
 def _setting(metavar: str, text: str, *names: str) -> Any:
     return typer.Option(*names, metavar=metavar, help=text, rich_help_panel=_SETTINGS, show_default=False)
+
+
+def _span(text: str) -> Any:
+    return span_option(help=text, rich_help_panel=_SETTINGS, show_default=False)
 
 
 def work(
@@ -43,9 +48,7 @@ def work(
         str, typer.Option("--queue", metavar="TOPIC", help="Of the tasks.", autocompletion=complete_topic)
     ],
     threads: Annotated[int, typer.Option(metavar="N", min=1, help="So many tasks run at a time.")] = 8,
-    stop_timeout: Annotated[
-        float, typer.Option(metavar="SECONDS", min=0, help="What running tasks have after a signal.")
-    ] = 25,
+    stop_timeout: Annotated[float, span_option(help="What running tasks have after a signal.")] = 25,
     group: Annotated[
         str | None, _setting("GROUP", "Each task goes to one worker of each group.", "--group", "-g")
     ] = None,
@@ -53,12 +56,8 @@ def work(
         str | None, _setting("json|string|MODULE:NAME", "Of tasks and results. Default: they are bytes.")
     ] = None,
     retries: Annotated[int | None, _setting("N", "How often a task is tried again. Default: 3.")] = None,
-    retry_delay: Annotated[
-        float | None, _setting("SECONDS", "Until it is, twice as long each time. Default: 1.")
-    ] = None,
-    time_limit: Annotated[
-        float | None, _setting("SECONDS", "Then a task counts as failed, and others get it.")
-    ] = None,
+    retry_delay: Annotated[float | None, _span("Until it is, twice as long each time. Default: 1s.")] = None,
+    time_limit: Annotated[float | None, _span("Then a task counts as failed, and others get it.")] = None,
     dead_letters: Annotated[
         str | None, _setting("TOPIC", "For tasks that fail for good. Default: the queue's name and .dead.")
     ] = None,
@@ -75,7 +74,7 @@ def work(
 ) -> None:
     """Call a function for each task of a queue. If it raises, the task is tried again.
 
-    After SIGTERM or Ctrl-C no task begins, and those that run have --stop-timeout seconds; then the exit code
+    After SIGTERM or Ctrl-C no task begins, and those that run have --stop-timeout; then the exit code
     is 0. A second Ctrl-C ends at once, with 130. What is not done goes to other workers, and no attempt is
     counted.
     """

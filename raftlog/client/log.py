@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from raftlog.config import QueueConfig
     from raftlog.record.types import Record
     from raftlog.serde import Serde
+    from raftlog.units import Span
 
 __all__ = [
     "Bootstrap",
@@ -287,7 +288,7 @@ class Log(BlockingMethods):
         return table
 
     def run(
-        self, name: str, serde: Serde[Any] | None = None, *, retention_ms: int | None = RETENTION_MS
+        self, name: str, serde: Serde[Any] | None = None, *, retention_ms: Span | None = RETENTION_MS
     ) -> Run:
         """Begin a program of several steps, or go on where an earlier one has stopped::
 

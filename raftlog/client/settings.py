@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Literal, TypedDict, TypeVar
 
 from raftlog.record.types import TopicPartition
+from raftlog.units import Size, Span
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -69,18 +70,18 @@ class ProducerSettings(TypedDict, total=False):
 
     semantics: Literal["at-most-once", "at-least-once", "exactly-once"] | None
     acks: Literal["all", 0]
-    linger_ms: int
-    batch_bytes: int
-    buffer_bytes: int
+    linger_ms: Span
+    batch_bytes: Size
+    buffer_bytes: Size
     compression: Literal["none", "lz4", "zstd"]
-    delivery_timeout_ms: int
-    request_timeout_ms: int
-    max_block_ms: int
+    delivery_timeout_ms: Span
+    request_timeout_ms: Span
+    max_block_ms: Span
     max_in_flight: int
     key_serializer: Any
     value_serializer: Any
     transactional_id: str | None
-    transaction_timeout_ms: int
+    transaction_timeout_ms: Span
 
 
 class ConsumerSettings(TypedDict, total=False):
@@ -135,19 +136,19 @@ class ConsumerSettings(TypedDict, total=False):
     auto_offset_reset: Literal["earliest", "latest", "none"]
     auto_commit: bool
     enable_auto_commit: bool
-    session_timeout_ms: int
-    rebalance_timeout_ms: int
+    session_timeout_ms: Span
+    rebalance_timeout_ms: Span
     assignor: Literal["uniform", "sticky"]
     on_assigned: Callable[[list[TopicPartition]], Any] | None
     on_revoked: Callable[[list[TopicPartition]], Any] | None
     on_lost: Callable[[list[TopicPartition]], Any] | None
     value_deserializer: Any
     max_poll_records: int
-    fetch_bytes_max: int
-    partition_fetch_bytes: int
-    prefetch_bytes: int
-    fetch_wait_ms: int
-    request_timeout_ms: int
+    fetch_bytes_max: Size
+    partition_fetch_bytes: Size
+    prefetch_bytes: Size
+    fetch_wait_ms: Span
+    request_timeout_ms: Span
 
 
 class ProcessSettings(TypedDict, total=False):
@@ -181,9 +182,9 @@ class ProcessSettings(TypedDict, total=False):
     order: Literal["partition", "none", "key"]
     dead_letters: str | None
     batch_records: int
-    batch_bytes: int
-    batch_ms: int
-    transaction_timeout_ms: int
+    batch_bytes: Size
+    batch_ms: Span
+    transaction_timeout_ms: Span
     transactional_id: str | None
     consumer: dict[str, Any]
     producer: dict[str, Any]
@@ -215,8 +216,8 @@ class QueueSettings(TypedDict, total=False):
     group: str
     serde: Any
     retries: int
-    retry_delay: float
-    time_limit: float | None
+    retry_delay: Span
+    time_limit: Span | None
     dead_letters: str | None
     order: Literal["none", "key", "priority"]
     rate_limit: float | None

@@ -28,7 +28,7 @@ def test_a_mistyped_group_is_not_reset_in_silence(run, cluster, monkeypatch, cap
     assert log.groups() == ["billing"]
     assert "warning: there is no group 'biling'" in run(*mistyped).stderr
     log.reset_offsets("mail", "bills", "earliest")
-    assert "there is no group 'mail': it is created" in caplog.text
+    assert "there is no group 'mail' (it is created" in caplog.text
     assert log.groups() == ["biling", "billing", "mail"]
 
 

@@ -159,7 +159,7 @@ def test_quotas(run: Run) -> None:
     ok(run("quotas", "set", "producer_byte_rate=10M", "consumer_byte_rate=500k", "--user", "ann"))
     ok(run("quotas", "set", "producer_byte_rate=1e6", "--each-user", "--client-id", "app"))
     rows = [line.split() for line in ok(run("quotas", "list")).splitlines()[1:]]
-    assert rows == [["(each)", "app", "1,000,000"], ["ann", "10,000,000", "500,000"]]
+    assert rows == [["(each)", "app", "1MB"], ["ann", "10MB", "500kB"]]
     ok(run("quotas", "remove", "producer_byte_rate", "--user", "ann"))
     found = json.loads(ok(run("quotas", "list", "--json")))
     assert {"user": "ann", "client_id": None, "limits": {"consumer_byte_rate": 500_000.0}} in found
@@ -168,7 +168,7 @@ def test_quotas(run: Run) -> None:
     assert "did you mean 'producer_byte_rate'" in refused(
         run("quotas", "set", "producer_rate=1", "--user", "ann")
     )
-    assert "is a number" in refused(run("quotas", "set", "producer_byte_rate=much", "--user", "ann"))
+    assert "is no size" in refused(run("quotas", "set", "producer_byte_rate=much", "--user", "ann"))
     assert "whose limits" in refused(run("quotas", "set", "producer_byte_rate=1"))
 
 

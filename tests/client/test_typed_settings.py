@@ -8,6 +8,7 @@ from __future__ import annotations
 import ast
 import inspect
 import itertools
+import re
 import subprocess
 import sys
 import textwrap
@@ -87,7 +88,10 @@ def source() -> str:
             lines += textwrap.wrap(text, 110, initial_indent="    ", subsequent_indent="      ")
         lines += ['    """', ""]
         for field_name, field in fields.items():
-            lines.append(f"    {field_name}: {WIDER.get(field_name) or type_of(field.annotation)}")
+            kind = WIDER.get(field_name) or type_of(field.annotation)
+            if (unit := model.unit_of(field_name)) is not None:
+                kind = re.sub("int|float", "Size" if unit == "bytes" else "Span", kind)
+            lines.append(f"    {field_name}: {kind}")
         parts.append("\n\n" + "\n".join(lines) + "\n")
     return "".join(parts)
 
@@ -133,7 +137,7 @@ def test_a_type_checker_knows_them(tmp_path: Path) -> None:
         "    log.consumer('t', group='g', on_revoked=lambda gone: None, assign=[('t', 0)])\n"
         "    log.consumer('t', **known)\n"
         "    log.producer(linger=5)\n"
-        "    log.producer(linger_ms='soon')\n"
+        "    log.producer(linger_ms=['soon'])\n"
     )
     command = [sys.executable, "-m", "mypy", "--no-incremental", "--follow-imports=silent", str(program)]
     found = subprocess.run(command, capture_output=True, text=True, check=False).stdout

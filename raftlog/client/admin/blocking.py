@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from raftlog.client.admin.descriptions import ClusterDescription, GroupDescription, TopicDescription
@@ -21,6 +20,7 @@ from raftlog.client.admin.transactions import OpenTransaction, TransactionDescri
 from raftlog.client.consumer.offsets import Offset, PartitionName
 from raftlog.record.types import TopicPartition
 from raftlog.security.acls import ANY_HOST, Acl
+from raftlog.units import Span
 
 if TYPE_CHECKING:
     from raftlog.config import TopicConfig
@@ -262,7 +262,7 @@ class BlockingMethods(ABC):
         """Commit offsets for a group without members, for programs that assign partitions themselves.
 
         Args:
-            group: need not exist yet.
+            group: need not exist yet. A warning is logged if it does not, and another one has a similar name.
             offsets: (topic, partition) -> offset of the next record to read, or (that, metadata).
             timeout: seconds.
 
@@ -347,7 +347,7 @@ class BlockingMethods(ABC):
         value: bytes | None = b"",
         *,
         cron: str | None = None,
-        every: float | timedelta | None = None,
+        every: Span | None = None,
         timezone: str = "UTC",
         missed: Missed = "once",
         missed_max: int | None = None,
@@ -365,7 +365,8 @@ class BlockingMethods(ABC):
             name: 1 to 200 characters. It is the key of the tasks.
             value: of the tasks. With their headers up to 64 KiB.
             cron: minute, hour, day of the month, month and day of the week, as in Debian's crontab.
-            every: instead, seconds from 1 on. It is due at their multiples since 1970: 3600 is on the hour.
+            every: instead, an interval from a second on. It is due at its multiples since 1970: "1h", or
+                3600, is on the hour.
             timezone: of the cron line, such as "America/New_York".
             missed: what becomes of tasks that could not be put within a minute, because the brokers were
                 away. "skip": none of them is put. "once": the newest is. "all": the newest ``missed_max``.
@@ -580,7 +581,7 @@ class BlockingMethods(ABC):
 
     def set_quota(
         self,
-        limits: Mapping[str, float | None],
+        limits: Mapping[str, float | str | None],
         *,
         user: str | None = None,
         client_id: str | None = None,
@@ -588,7 +589,7 @@ class BlockingMethods(ABC):
     ) -> dict[str, float]:
         """Limit what a user, a client id, or both together may use of each broker::
 
-            log.set_quota({"producer_byte_rate": 10_000_000}, user="ann")
+            log.set_quota({"producer_byte_rate": "10MB"}, user="ann")
 
         Args:
             limits: name -> limit; None removes it. "producer_byte_rate" and "consumer_byte_rate" are bytes

@@ -4,8 +4,6 @@ it is asynchronous and runs on the cluster client's loop."""
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import difflib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -71,9 +69,6 @@ from raftlog.record.types import TopicPartition
 
 log = logging.getLogger("raftlog.client")
 
-SIMILAR_TIMEOUT_S = 2.0
-"""How long the names of all groups may take, where they only improve a message."""
-
 R = TypeVar("R", bound=msgspec.Struct)
 ResetTo: TypeAlias = Literal["earliest", "latest"] | datetime | int | Mapping[PartitionName, Offset]
 
@@ -137,7 +132,7 @@ class GroupMethods(ClusterMethods):
         """
         answer = await self._call(group, lambda topic, index: DescribeGroupsRequest(topic, index, [group]))
         if not answer.groups:
-            raise UnknownGroup(f"there is no group {group!r}")
+            raise await self._unknown(group)
         row = answer.groups[0]
         topics = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
         names = {topic.topic_id: topic.name for topic in topics}
@@ -218,7 +213,7 @@ class GroupMethods(ClusterMethods):
             )
         except UnknownGroup:
             if not doubts.has_any:
-                raise
+                raise await self._unknown(group) from None
             # an earlier attempt has deleted the group, and its answer was lost
 
     async def commit_offsets(
@@ -227,7 +222,7 @@ class GroupMethods(ClusterMethods):
         """Commit offsets for a group without members, for programs that assign partitions themselves.
 
         Args:
-            group: need not exist yet.
+            group: need not exist yet. A warning is logged if it does not, and another one has a similar name.
             offsets: (topic, partition) -> offset of the next record to read, or (that, metadata).
             timeout: seconds.
 
@@ -237,6 +232,14 @@ class GroupMethods(ClusterMethods):
         """
         check_timeout(timeout)
         await check_topics(self._cluster, offsets, timeout)
+        suggestions = self._cluster.suggestions
+        is_first = suggestions is not None and isinstance(group, str) and suggestions.is_first_use(group)
+        is_new = is_first and await self._is_missing(group, timeout)
+        await self._commit(group, offsets, timeout)
+        if is_new and (remark := await self._similar(group)):
+            log.warning("group %r is created%s", group, remark)
+
+    async def _commit(self, group: str, offsets: Mapping[PartitionName, Offset], timeout: float) -> None:
         rows = [
             row_of(await self._partition(place), offset) for place, offset in checked_offsets(offsets).items()
         ]
@@ -277,12 +280,12 @@ class GroupMethods(ClusterMethods):
         check_timeout(timeout)
         offsets = await self._targets(topic, to)
         if not create and await self._is_missing(group, timeout):
-            missing = f"there is no group {group!r}{await self._similar(group)}"
+            unknown = await self._unknown(group)
             if create is not None:
-                raise UnknownGroup(missing)
-            log.warning("%s: it is created; create=True says that this is meant", missing)
+                raise unknown
+            log.warning("%s (it is created; create=True says that this is meant)", unknown.message)
         named: dict[PartitionName, Offset] = dict(offsets.items())
-        await self.commit_offsets(group, named, timeout)
+        await self._commit(group, named, timeout)
         return {name: offset if isinstance(offset, int) else offset[0] for name, offset in offsets.items()}
 
     async def _is_missing(self, group: str, timeout: float) -> bool:
@@ -296,12 +299,12 @@ class GroupMethods(ClusterMethods):
         return not answer.groups
 
     async def _similar(self, group: str) -> str:
-        """A remark that names the group which may have been meant, if one is found at once."""
-        with contextlib.suppress(RaftlogError, TimeoutError):
-            async with asyncio.timeout(SIMILAR_TIMEOUT_S):
-                for name in difflib.get_close_matches(group, await self.groups(), n=1):
-                    return f" (did you mean {name!r}?)"
-        return ""
+        """The end of a message, which names the group that may have been meant."""
+        suggestions = self._cluster.suggestions
+        return "" if suggestions is None else await suggestions.for_group(group, self.groups)
+
+    async def _unknown(self, group: str) -> UnknownGroup:
+        return UnknownGroup(f"there is no group {group!r}{await self._similar(group)}")
 
     async def _targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
         """Return the offsets to which :meth:`reset_offsets` would set a group, and change nothing."""

@@ -6,12 +6,12 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterable, Mapping
-from datetime import timedelta
 from typing import Final, Literal, TypeAlias
 
 import msgspec
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods
+from raftlog.client.admin.shown import Description
 from raftlog.client.cluster.arguments import check_request
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import (
@@ -31,6 +31,7 @@ from raftlog.net.rpc_schedules import (
 )
 from raftlog.record.schedule import PARTITION, Schedule
 from raftlog.record.types import Headers
+from raftlog.units import Span, number_in
 
 Missed: TypeAlias = Literal["skip", "once", "all"]
 
@@ -40,7 +41,7 @@ _AT_ONCE: Final = 100
 """So many topics are asked for their schedules at a time."""
 
 
-class ScheduleDescription(msgspec.Struct, frozen=True):
+class ScheduleDescription(Description, frozen=True):
     """A repeating task. Times are milliseconds since the epoch."""
 
     topic: str
@@ -73,7 +74,7 @@ class ScheduleMethods(ClusterMethods):
         value: bytes | None = b"",
         *,
         cron: str | None = None,
-        every: float | timedelta | None = None,
+        every: Span | None = None,
         timezone: str = "UTC",
         missed: Missed = "once",
         missed_max: int | None = None,
@@ -91,7 +92,8 @@ class ScheduleMethods(ClusterMethods):
             name: 1 to 200 characters. It is the key of the tasks.
             value: of the tasks. With their headers up to 64 KiB.
             cron: minute, hour, day of the month, month and day of the week, as in Debian's crontab.
-            every: instead, seconds from 1 on. It is due at their multiples since 1970: 3600 is on the hour.
+            every: instead, an interval from a second on. It is due at its multiples since 1970: "1h", or
+                3600, is on the hour.
             timezone: of the cron line, such as "America/New_York".
             missed: what becomes of tasks that could not be put within a minute, because the brokers were
                 away. "skip": none of them is put. "once": the newest is. "all": the newest ``missed_max``.
@@ -186,7 +188,7 @@ class ScheduleMethods(ClusterMethods):
 
 
 def _interval_ms(every: object) -> int:
-    seconds = every.total_seconds() if isinstance(every, timedelta) else every
+    seconds = number_in("s", every, "every")
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 1 <= seconds < math.inf:
         raise ConfigError(f"the interval of a schedule is a number of seconds from 1, not {every!r}")
     return round(min(seconds, 2**40) * 1000)

@@ -7,9 +7,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
+from raftlog.client.admin.shown import Description
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import Doubts
 from raftlog.client.consumer.offsets import check_timeout
@@ -35,6 +34,7 @@ from raftlog.security.acls import (
 from raftlog.security.scram import make_verifiers
 from raftlog.security.users import ANONYMOUS, Client
 from raftlog.security.words import parse_acls, parse_user
+from raftlog.units import number_in
 
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftlog.client")
 
 
-class QuotaDescription(msgspec.Struct, frozen=True):
+class QuotaDescription(Description, frozen=True):
     """Limits that hold on each broker."""
 
     user: str | None
@@ -52,7 +52,7 @@ class QuotaDescription(msgspec.Struct, frozen=True):
     limits: dict[str, float]
 
 
-class SecurityDescription(msgspec.Struct, frozen=True):
+class SecurityDescription(Description, frozen=True):
     """Who may do what."""
 
     settings: SecurityConfig
@@ -263,7 +263,7 @@ class SecurityMethods(ClusterMethods):
 
     async def set_quota(
         self,
-        limits: Mapping[str, float | None],
+        limits: Mapping[str, float | str | None],
         *,
         user: str | None = None,
         client_id: str | None = None,
@@ -271,7 +271,7 @@ class SecurityMethods(ClusterMethods):
     ) -> dict[str, float]:
         """Limit what a user, a client id, or both together may use of each broker::
 
-            log.set_quota({"producer_byte_rate": 10_000_000}, user="ann")
+            log.set_quota({"producer_byte_rate": "10MB"}, user="ann")
 
         Args:
             limits: name -> limit; None removes it. "producer_byte_rate" and "consumer_byte_rate" are bytes
@@ -291,8 +291,17 @@ class SecurityMethods(ClusterMethods):
             parse_user(user)
         if not isinstance(limits, Mapping):
             raise ConfigError(f"limits={limits!r} is not a mapping of names to limits")
-        answer = await _ask(self._cluster, AlterQuotaRequest(user, client_id, dict(limits)), timeout)
+        numbers = {
+            name: number_in("bytes", limit, name) if is_byte_rate(name) else limit
+            for name, limit in limits.items()
+        }
+        answer = await _ask(self._cluster, AlterQuotaRequest(user, client_id, numbers), timeout)
         return dict(answer.limits)
+
+
+def is_byte_rate(limit: object) -> bool:
+    """Whether the quota of this name counts bytes per second."""
+    return str(limit).endswith("_byte_rate")
 
 
 class SecurityAdmin(SecurityMethods, OfCluster):

@@ -5,9 +5,8 @@ from __future__ import annotations
 
 import asyncio
 
-import msgspec
-
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
+from raftlog.client.admin.shown import Description
 from raftlog.client.cluster.cluster_client import partition_of
 from raftlog.client.cluster.coordinators import TRANSACTIONS_TOPIC, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
@@ -22,7 +21,7 @@ from raftlog.net.rpc_transactions import (
 from raftlog.record.types import TopicPartition
 
 
-class TransactionDescription(msgspec.Struct, frozen=True):
+class TransactionDescription(Description, frozen=True):
     """One transactional id."""
 
     transactional_id: str
@@ -44,7 +43,7 @@ class TransactionDescription(msgspec.Struct, frozen=True):
     """(producer id, epoch) of a finished transaction, as long as not all partitions have its marker."""
 
 
-class OpenTransaction(msgspec.Struct, frozen=True):
+class OpenTransaction(Description, frozen=True):
     """An open transaction, beyond whose first record readers of committed records cannot read in a
     partition."""
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Protocol, TypeVar
@@ -25,6 +25,7 @@ from raftlog.client.cluster.leaderless import Leaderless
 from raftlog.client.cluster.metadata_cache import NO_LEADER, MetadataCache, PartitionView, TopicView
 from raftlog.client.cluster.producer_id_pool import ProducerIdPool
 from raftlog.client.cluster.retry import BACKOFF, is_retriable, retry
+from raftlog.client.cluster.suggestions import Suggestions
 from raftlog.errors import (
     Busy,
     Closed,
@@ -122,6 +123,8 @@ class ClusterClient:
         self.metadata_age_s = METADATA_AGE_S
         self.last_error: RaftlogError | None = None
         """The last error because of which no broker could be reached."""
+        self.suggestions: Suggestions | None = None
+        """Set for the clients of users' programs, where a person reads the errors."""
         self.leaderless = Leaderless(bootstrap.name)
         self._unanswered: set[int] = set()
         """Brokers of a large cluster that were asked for leaders."""
@@ -179,7 +182,28 @@ class ClusterClient:
         def worth_it(error: BaseException) -> bool:
             return is_retriable(error) or (isinstance(error, UnknownTopic) and loop.time() < doubted_until)
 
-        return await retry(look, random=self.runtime.random, deadline=deadline, retriable=worth_it)
+        async with self.suggesting_topic(name):
+            return await retry(look, random=self.runtime.random, deadline=deadline, retriable=worth_it)
+
+    @contextlib.asynccontextmanager
+    async def suggesting_topic(self, name: str) -> AsyncIterator[None]:
+        """If the block finds no topic of this name, let its error name the one that may have been meant."""
+        try:
+            yield
+        except UnknownTopic as error:
+            if self.suggestions is None:
+                raise
+            known = [each.name for each in self.cache.topics.values() if not each.internal]
+            remark = await self.suggestions.for_topic(name, known, self._list_topics)
+            if not remark:
+                raise
+            raise UnknownTopic(error.message + remark, **error.details) from None
+
+    async def _list_topics(self) -> list[str]:
+        """The cache does not learn of them: it would refresh them all from then on."""
+        connection = await self.connections.any()
+        answer, _ = await connection.call(MetadataRequest(None, 0, True), (), timeout=REQUEST_TIMEOUT_S)
+        return [row.name for row in answer.topics if not row.internal]
 
     async def same_topic(self, name: str, topic_id: bytes, *, timeout: float) -> TopicView:
         """Return the topic from which offsets were taken. They mean nothing in the next one of its name.

@@ -24,6 +24,7 @@ from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.client.cluster.handle import FirstError, process_client_id
 from raftlog.client.cluster.io_thread import IoThread, io_thread
 from raftlog.client.cluster.producer_id_pool import process_pool
+from raftlog.client.cluster.suggestions import Suggestions
 from raftlog.client.cluster.transports import network_for
 from raftlog.errors import ConfigError, NotRunning, RaftlogError
 from raftlog.net.network import real_runtime
@@ -121,13 +122,15 @@ async def _make(bootstrap: Bootstrap) -> ClusterClient:
 def process_client(bootstrap: Bootstrap) -> ClusterClient:
     """A new client on the running loop. All clients of a process have the same id in the brokers' logs, and
     share the producer ids that closed producers have left."""
-    return ClusterClient(
+    client = ClusterClient(
         dataclasses.replace(real_runtime(), network=network_for(bootstrap)),
         bootstrap,
         process_client_id(),
         refresh_through_ray(bootstrap),
         process_pool(bootstrap.cluster_id),
     )
+    client.suggestions = Suggestions()
+    return client
 
 
 def refresh_through_ray(bootstrap: Bootstrap) -> Callable[[], Awaitable[Bootstrap]]:

@@ -17,7 +17,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -27,6 +27,9 @@ from raftlog.client.cluster.waiting import Call, block_until
 from raftlog.ensure import ensure
 from raftlog.errors import NotRunning, RequestTimeout
 from raftlog.record.types import BatchRange, RecordMetadata
+
+if TYPE_CHECKING:
+    from raftlog.actors.refs import ObjectRef
 
 log = logging.getLogger("raftlog.client")
 
@@ -274,7 +277,7 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
         self._with_batch(add)
 
     @property
-    def ref(self) -> Any:
+    def ref(self) -> ObjectRef[RecordMetadata]:
         """A Ray ``ObjectRef`` of the RecordMetadata, made at the first access. Pass it to tasks and actors,
         or use it with ``ray.get`` and ``ray.wait``.
 
@@ -286,7 +289,8 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
                 self._batch.wait_until_taken()
             batch = self._look()
             self._ref = _make_ref(batch, self._index, self._timestamp_ms)
-        return self._ref
+        ref: ObjectRef[RecordMetadata] = self._ref
+        return ref
 
     def __await__(self) -> Generator[Any, None, RecordMetadata]:
         if not self._batch.done:

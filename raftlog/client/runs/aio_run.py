@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, ParamSpec, Self, TypeVar, overload
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import Handle, leaving
 from raftlog.client.runs.core import RunCore
 from raftlog.serde import Serde
+from raftlog.units import Span
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class Run(Handle):
@@ -18,7 +22,7 @@ class Run(Handle):
     takes over the run where its ``async with`` begins."""
 
     def __init__(
-        self, cluster: ClusterClient, name: str, serde: Serde[Any], retention_ms: int | None
+        self, cluster: ClusterClient, name: str, serde: Serde[Any], retention_ms: Span | None
     ) -> None:
         super().__init__("run")
         self._core = RunCore(cluster, name, serde, retention_ms)
@@ -32,6 +36,14 @@ class Run(Handle):
     def finished(self) -> tuple[str, ...]:
         """As :attr:`raftlog.Run.finished`."""
         return tuple(self._core.kept)
+
+    @overload
+    async def step(
+        self, name: str, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+
+    @overload
+    async def step(self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
     async def step(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """As :meth:`raftlog.Run.step`. If ``fn`` returns something to wait for, such as a coroutine or an

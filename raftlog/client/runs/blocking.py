@@ -5,13 +5,17 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable
-from typing import Any
+from typing import Any, ParamSpec, TypeVar, cast
 
 from raftlog.client.cluster.io_handle import IoHandle
 from raftlog.client.cluster.process_client import Connects, ProcessClient
 from raftlog.client.runs.core import RunCore
 from raftlog.errors import SerializationError
 from raftlog.serde import Serde
+from raftlog.units import Span
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 log = logging.getLogger("raftlog.client")
 
@@ -23,7 +27,7 @@ class Run(IoHandle[RunCore]):
     """
 
     def __init__(
-        self, owner: Connects, client: ProcessClient, name: str, serde: Serde[Any], retention_ms: int | None
+        self, owner: Connects, client: ProcessClient, name: str, serde: Serde[Any], retention_ms: Span | None
     ) -> None:
         super().__init__("run", owner, client)
         self._own(self._io.call(_open(client, name, serde, retention_ms)))
@@ -38,7 +42,7 @@ class Run(IoHandle[RunCore]):
         """The steps that are finished, by this program or earlier ones, in the order in which they ended."""
         return tuple(self._core.kept)
 
-    def step(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def step(self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return ``fn(*args, **kwargs)``, or what it has returned in an earlier program.
 
         A step that was interrupted is done again from its beginning. What it changes elsewhere should bear
@@ -50,7 +54,8 @@ class Run(IoHandle[RunCore]):
             fn: called on this thread. What it raises is raised here, and nothing is kept.
 
         Returns:
-            The result as it was kept. So with JSON, a tuple is a list, the first time and later.
+            The result as it was kept. So with JSON, a tuple is a list, the first time and later, although
+            type checkers take it for what ``fn`` returns.
 
         Raises:
             ConfigError: the program had a step of that name already.
@@ -62,7 +67,7 @@ class Run(IoHandle[RunCore]):
         kept = core.begin(name)
         if kept is not None:
             log.info("run %r: step %r was done before", core.name, name)
-            return core.decode(name, kept)
+            return cast("T", core.decode(name, kept))
         try:
             result = fn(*args, **kwargs)
             if inspect.isawaitable(result):
@@ -78,7 +83,7 @@ class Run(IoHandle[RunCore]):
         except BaseException:  # raised again
             core.failed(name)
             raise
-        return core.decode(name, kept)
+        return cast("T", core.decode(name, kept))
 
     def forget(self, *steps: str) -> None:
         """Drop results, so that these steps are done again.
@@ -100,7 +105,7 @@ class Run(IoHandle[RunCore]):
         return f" {self._core.name!r}"
 
 
-async def _open(client: ProcessClient, name: str, serde: Serde[Any], retention_ms: int | None) -> RunCore:
+async def _open(client: ProcessClient, name: str, serde: Serde[Any], retention_ms: Span | None) -> RunCore:
     core = RunCore(client.cluster, name, serde, retention_ms)
     try:
         await core.open()

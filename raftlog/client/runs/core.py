@@ -26,6 +26,7 @@ from raftlog.errors import (
 )
 from raftlog.record.rows import as_bytes
 from raftlog.serde import Serde, json
+from raftlog.units import Span, number_in
 
 log = logging.getLogger("raftlog.client")
 
@@ -51,18 +52,19 @@ class RunCore:
     """
 
     def __init__(
-        self, cluster: ClusterClient, name: str, serde: Serde[Any], retention_ms: int | None
+        self, cluster: ClusterClient, name: str, serde: Serde[Any], retention_ms: Span | None
     ) -> None:
         self.name: Final = check_name(name, "a run")
-        if retention_ms is not None and (
-            type(retention_ms) is not int or not RETENTION_MS_MIN <= retention_ms <= _RETENTION_MS_MAX
+        kept_ms = number_in("ms", retention_ms, "retention_ms")
+        if kept_ms is not None and (
+            type(kept_ms) is not int or not RETENTION_MS_MIN <= kept_ms <= _RETENTION_MS_MAX
         ):
             raise ConfigError(
                 f"retention_ms={retention_ms!r} is not None, or an integer from {RETENTION_MS_MIN} to 2^62"
             )
         self._cluster = cluster
         self._serde = serde
-        self._store = RunStore(cluster, name, retention_ms)
+        self._store = RunStore(cluster, name, kept_ms)
         self._writing = asyncio.Lock()
         """Steps may end on several threads, and a producer has one transaction at a time."""
         self._ended: OrderedDict[str, Kept] = OrderedDict()

@@ -1,0 +1,135 @@
+"""Descriptions as tables, for IPython and notebooks. ``repr`` stays what Python programs expect."""
+
+from __future__ import annotations
+
+import html
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raftlog import units
+from raftlog.telemetry.visible import visible
+
+ROWS_MAX: Final = 50
+CELL_CHARS_MAX: Final = 60
+_FACT_CHARS_MAX: Final = 400
+_MOMENTS: Final = ("due_ms", "expires_ms", "last_ms", "next_ms", "start_ms", "timestamp_ms", "update_ms")
+"""How the names of fields end that count from 1970. Other milliseconds are spans."""
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class Description(msgspec.Struct, frozen=True):
+    """Base of what describes a part of a cluster. IPython and notebooks show its fields in a table, and each
+    list of further descriptions in another. Fields that are empty are left out there."""
+
+    def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
+        lines = [line for table in _tables(self) for line in ("", *_as_lines(table))][1:]
+        for number, line in enumerate(lines):
+            if number:
+                printer.break_()
+            printer.text(line)
+
+    def _repr_html_(self) -> str:
+        return "".join(map(_as_html, _tables(self)))
+
+
+class _Table(NamedTuple):
+    title: str
+    header: list[str]
+    """Empty: each row is a name and its value."""
+    rows: list[list[str]]
+
+
+def _tables(described: msgspec.Struct) -> list[_Table]:
+    facts, lists = [], []
+    for name, value in msgspec.structs.asdict(described).items():
+        items = [value] if isinstance(value, Description) else value
+        if _is_list_of_structs(items):
+            lists.append(_listed(name, items))
+        elif not _is_empty(value):
+            facts.append([name, _cut(_text(name, value), _FACT_CHARS_MAX)])
+    return [_Table(type(described).__name__, [], facts), *lists]
+
+
+def _is_list_of_structs(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and isinstance(value[0], msgspec.Struct)
+
+
+def _is_empty(value: Any) -> bool:
+    return value is None or (isinstance(value, str | list | tuple | dict) and not value)
+
+
+def _listed(title: str, items: Sequence[msgspec.Struct]) -> _Table:
+    """A row for each item. A column is left out if all of its cells are empty, or have their default."""
+    columns = [
+        field.name
+        for field in msgspec.structs.fields(items[0])
+        if not all(_is_empty(value := getattr(each, field.name)) or value == field.default for each in items)
+    ]
+    rows = [
+        [_cut(_text(name, getattr(each, name)), CELL_CHARS_MAX) for name in columns]
+        for each in items[:ROWS_MAX]
+    ]
+    more = f" (the first {ROWS_MAX} of {len(items)})" if len(items) > ROWS_MAX else ""
+    return _Table(title + more, columns, rows)
+
+
+def _text(name: str, value: Any) -> str:
+    if _is_empty(value):
+        return "-"
+    if _is_list_of_structs(value):
+        return f"({len(value)})"
+    if isinstance(value, Mapping):
+        return ", ".join(f"{key}={units.say_setting(str(key), each)}" for key, each in value.items())
+    if hasattr(value, "model_dump"):  # settings
+        return _text(name, value.model_dump(exclude_unset=True))
+    if hasattr(value, "topic") and isinstance(value, tuple):
+        return "{}[{}]".format(*value)
+    if isinstance(value, list | tuple):
+        return ", ".join(_text("", each) if name != "headers" else repr(each) for each in value)
+    if hasattr(value, "_name_"):  # a member of an enum
+        return str(value.name).lower()
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        return _quantity(name, value)
+    return repr(value[:_FACT_CHARS_MAX]) if isinstance(value, bytes) else str(value)
+
+
+def _quantity(name: str, number: float) -> str:
+    if name.endswith(_MOMENTS):
+        try:
+            return f"{_EPOCH + timedelta(milliseconds=number):%Y-%m-%d %H:%M:%S}Z" if number > 0 else "-"
+        except OverflowError:  # a record may have any timestamp
+            return str(number)
+    unit = units.unit_of(name)
+    if unit == "bytes":
+        return units.about_size(number)
+    if unit is None:
+        return str(number)
+    seconds = number / 1000 if unit == "ms" else number
+    return units.say_span(seconds) if name.startswith(("every", "timeout")) else units.about_span(seconds)
+
+
+def _cut(text: str, chars_max: int) -> str:
+    text = visible(text)
+    return text if len(text) <= chars_max else f"{text[: chars_max - 1]}…"
+
+
+def _as_lines(table: _Table) -> Iterator[str]:
+    yield table.title
+    rows = [table.header, *table.rows] if table.header else table.rows
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  ".join(["", *map(str.ljust, row, widths)]).rstrip()
+
+
+def _as_html(table: _Table) -> str:
+    def row(cells: list[str], tag: str) -> str:
+        # the classes keep MathJax from reading what is between two dollar signs
+        opened = f'<{tag} class="tex2jax_ignore mathjax_ignore" style="text-align:left">'
+        return "<tr>" + "".join(f"{opened}{html.escape(cell)}</{tag}>" for cell in cells) + "</tr>"
+
+    head = f"<thead>{row(table.header, 'th')}</thead>" if table.header else ""
+    body = "".join(row(each, "td") for each in table.rows)
+    return f"<b>{html.escape(table.title)}</b><table>{head}<tbody>{body}</tbody></table>"

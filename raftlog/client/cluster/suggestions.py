@@ -1,0 +1,62 @@
+"""Finds the topic or group that a mistyped name may have meant.
+
+The candidates are what brokers list for this client, so a user learns no name that it may not describe.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable
+from math import inf
+from typing import Final
+
+from raftlog.errors import RaftlogError
+from raftlog.names import did_you_mean
+
+LIST_TIMEOUT_S: Final = 2.0
+"""How long the names may take. They only improve a message."""
+TOPICS_KEPT_S: Final = 10.0
+"""A program that waits for a topic has them listed only so often."""
+_GROUPS_KEPT_MAX: Final = 1000
+
+Lister = Callable[[], Awaitable[list[str]]]
+
+
+class Suggestions:
+    """Those of one client. Its methods return what :func:`raftlog.names.did_you_mean` does."""
+
+    def __init__(self) -> None:
+        self._topics: list[str] = []
+        self._listed_at = -inf
+        self._groups_used: set[str] = set()
+
+    async def for_topic(self, name: str, known: Iterable[str], list_all: Lister) -> str:
+        """Suggest one of the topics that the client knows, or that ``list_all`` returns."""
+        now = asyncio.get_running_loop().time()
+        if now - self._listed_at >= TOPICS_KEPT_S:
+            self._listed_at = now
+            self._topics = await _quickly(list_all)
+        # "orders.dead" and "orders.results" are missing until they are needed, and no slips for "orders"
+        names = {each for each in (*known, *self._topics) if not name.startswith(f"{each}.")}
+        return did_you_mean(name, names)
+
+    async def for_group(self, name: str, list_all: Lister) -> str:
+        """Suggest one of the groups that ``list_all`` returns."""
+        return did_you_mean(name, await _quickly(list_all))
+
+    def is_first_use(self, group: str) -> bool:
+        """Whether this client has not asked this about the group before."""
+        if group in self._groups_used:
+            return False
+        if len(self._groups_used) >= _GROUPS_KEPT_MAX:
+            self._groups_used.clear()
+        self._groups_used.add(group)
+        return True
+
+
+async def _quickly(list_all: Lister) -> list[str]:
+    with contextlib.suppress(RaftlogError, TimeoutError):
+        async with asyncio.timeout(LIST_TIMEOUT_S):
+            return await list_all()
+    return []

@@ -1,0 +1,27 @@
+"""Names the extra that is missing, in the place of the first of its packages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from raftlog.errors import ConfigError
+
+
+@contextmanager
+def importing(function: str, extras: str) -> Iterator[None]:
+    """Wrap the imports of a public function that needs these extras, such as "data,tables".
+
+    Raises:
+        ConfigError: a package is missing. The message names all extras, so that one command installs them.
+    """
+    try:
+        yield
+    except (ImportError, ConfigError) as error:
+        missing = error if isinstance(error, ImportError) else error.__cause__
+        if not isinstance(missing, ImportError) or (missing.name or "").partition(".")[0] == "raftlog":
+            raise
+        raise ConfigError(
+            f"raftlog.{function} needs more packages on every node ({missing}): "
+            f"pip install 'raftlog[{extras}]'"
+        ) from missing
