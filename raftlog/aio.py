@@ -63,6 +63,7 @@ from raftlog.environment import Environment, Transport
 from raftlog.errors import Closed, ConfigError
 from raftlog.names import names_of, validate_topic_name
 from raftlog.record.types import Record
+from raftlog.record.value_types import ReadT, ValueT
 from raftlog.serde import Serde, json
 from raftlog.units import Span, seconds_of
 
@@ -206,14 +207,16 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         return producer
 
     @explains(ConsumerSettings)
-    def consumer(self, *topics: str | Iterable[str], **settings: Unpack[ConsumerSettings]) -> Consumer:
+    def consumer(
+        self, *topics: str | Iterable[str], **settings: Unpack[ConsumerSettings[ReadT]]
+    ) -> Consumer[ReadT]:
         """As :meth:`raftlog.Log.consumer`, but an unknown topic is reported only at the first use."""
         consumer = Consumer(self._connected(), names_of(topics), ConsumerConfig.model_validate(settings))
         self._on_loop().handles.append(consumer)
         return consumer
 
     @explains(QueueSettings)
-    def queue(self, topic: str, **settings: Unpack[QueueSettings]) -> Queue:
+    def queue(self, topic: str, **settings: Unpack[QueueSettings[ReadT]]) -> Queue[ReadT]:
         """As :meth:`raftlog.Log.queue`, but an unknown topic is reported only at the first use."""
         queue = Queue(self._connected(), validate_topic_name(topic), QueueConfig(**settings))
         self._on_loop().handles.append(queue)
@@ -228,8 +231,8 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         return table
 
     def run(
-        self, name: str, serde: Serde[Any] | None = None, *, retention_ms: Span | None = RETENTION_MS
-    ) -> Run:
+        self, name: str, serde: Serde[ValueT] | None = None, *, retention_ms: Span | None = RETENTION_MS
+    ) -> Run[ValueT]:
         """As :meth:`raftlog.Log.run`; use it in an ``async with``, which takes over the run."""
         run = Run(self._connected(), name, serde or json, retention_ms)
         self._on_loop().handles.append(run)

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from raftlog.client.sync.table import Table
     from raftlog.config import QueueConfig
     from raftlog.record.types import Record
+    from raftlog.record.value_types import ReadT, ValueT
     from raftlog.serde import Serde
     from raftlog.units import Span
 
@@ -136,7 +137,9 @@ class Log(BlockingMethods):
         return producer
 
     @explains(ConsumerSettings)
-    def consumer(self, *topics: str | Iterable[str], **settings: Unpack[ConsumerSettings]) -> Consumer:
+    def consumer(
+        self, *topics: str | Iterable[str], **settings: Unpack[ConsumerSettings[ReadT]]
+    ) -> Consumer[ReadT]:
         """Create a consumer. It reads all partitions of ``topics``, also those that are added later, or its
         group's share of them (``group=``), or the partitions in ``assign=``.
 
@@ -225,7 +228,7 @@ class Log(BlockingMethods):
         return processing
 
     @explains(QueueSettings)
-    def queue(self, topic: str, **settings: Unpack[QueueSettings]) -> Queue:
+    def queue(self, topic: str, **settings: Unpack[QueueSettings[ReadT]]) -> Queue[ReadT]:
         """Use a topic as a queue of tasks: each record goes to one worker, until it is done. Any producer can
         fill it, and any number of workers can take from it, whatever the number of partitions::
 
@@ -288,8 +291,8 @@ class Log(BlockingMethods):
         return table
 
     def run(
-        self, name: str, serde: Serde[Any] | None = None, *, retention_ms: Span | None = RETENTION_MS
-    ) -> Run:
+        self, name: str, serde: Serde[ValueT] | None = None, *, retention_ms: Span | None = RETENTION_MS
+    ) -> Run[ValueT]:
         """Begin a program of several steps, or go on where an earlier one has stopped::
 
             with log.run("nightly-2026-12-22") as run:

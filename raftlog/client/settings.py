@@ -9,9 +9,10 @@ import ast
 import inspect
 import re
 from collections.abc import Callable, Iterable
-from typing import Any, Literal, TypedDict, TypeVar
+from typing import Any, Generic, Literal, TypedDict, TypeVar
 
 from raftlog.record.types import TopicPartition
+from raftlog.record.value_types import Deserializes, ValueT
 from raftlog.units import Size, Span
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -84,7 +85,7 @@ class ProducerSettings(TypedDict, total=False):
     transaction_timeout_ms: Span
 
 
-class ConsumerSettings(TypedDict, total=False):
+class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
     """Settings, as in :class:`raftlog.config.ConsumerConfig`:
 
     - semantics = None: The delivery semantics, which imply other settings. A setting that contradicts them is
@@ -142,7 +143,7 @@ class ConsumerSettings(TypedDict, total=False):
     on_assigned: Callable[[list[TopicPartition]], Any] | None
     on_revoked: Callable[[list[TopicPartition]], Any] | None
     on_lost: Callable[[list[TopicPartition]], Any] | None
-    value_deserializer: Any
+    value_deserializer: Deserializes[ValueT] | Callable[[bytes], ValueT] | None
     max_poll_records: int
     fetch_bytes_max: Size
     partition_fetch_bytes: Size
@@ -192,7 +193,7 @@ class ProcessSettings(TypedDict, total=False):
     on_step: Callable[[str], None] | None
 
 
-class QueueSettings(TypedDict, total=False):
+class QueueSettings(TypedDict, Generic[ValueT], total=False):
     """Settings, as in :class:`raftlog.config.QueueConfig`:
 
     - group = 'workers': Each task goes to one worker of each group.
@@ -214,7 +215,7 @@ class QueueSettings(TypedDict, total=False):
     """
 
     group: str
-    serde: Any
+    serde: Deserializes[ValueT] | None
     retries: int
     retry_delay: Span
     time_limit: Span | None

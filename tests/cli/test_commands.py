@@ -34,12 +34,12 @@ def ok(result: Any) -> str:
 def test_settings_of_a_topic_are_changed(run: Run, topic: str) -> None:
     ok(run("topics", "alter", topic, "--config", "retention_ms=60000", "--config", "max.message.bytes=9000"))
     described = ok(run("topics", "describe", topic))
-    assert "retention_ms = 60000" in described
-    assert "max_message_bytes = 9000" in described
+    assert "retention_ms = 1m" in described
+    assert "max_message_bytes = 9kB" in described
     ok(run("topics", "alter", topic, "--reset", "retention.ms", "--config", "max_message_bytes=8000"))
     described = ok(run("topics", "describe", topic))
     assert "retention_ms" not in described
-    assert "max_message_bytes = 8000" in described
+    assert "max_message_bytes = 8kB" in described
     for wrong, answer in {
         ("--config", "segment_bytes=70000"): "stays",
         ("--config", "retention_sm=5"): "did you mean",
@@ -82,7 +82,7 @@ def test_topics_create_list_describe_delete(run: Run) -> None:
 
     def is_described() -> None:
         described = ok(run("topics", "describe", "orders"))
-        assert "retention_ms = 60000" in described
+        assert "retention_ms = 1m" in described
         rows = [line.split() for line in described.splitlines() if line.startswith("orders ")]
         assert [row[1] for row in rows] == ["0", "1", "2"]
         assert all(row[2] in "012" for row in rows), "every partition has a leader"

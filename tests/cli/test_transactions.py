@@ -38,7 +38,7 @@ def test_transactions_list_describe_abort(run: Run, cluster: LocalCluster) -> No
         assert found["partitions"] == [["ledger", 0], ["ledger", 1]]
         described = ok(run("transactions", "describe", "payment-1"))
         assert "ongoing" in described
-        assert "aborted after 60 s" in described
+        assert "aborted after 1m" in described
         waiting = json.loads(ok(run("transactions", "list", "--topic", "ledger", "--json")))
         assert [(each["transactional_id"], each["first_offset"]) for each in waiting] == [
             ("payment-1", 0)

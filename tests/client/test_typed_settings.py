@@ -32,9 +32,13 @@ MODELS: dict[str, type[Settings]] = {
     "ProcessSettings": ProcessConfig,
     "QueueSettings": QueueConfig,
 }
-WIDER = {"assign": "Iterable[tuple[str, int]] | None"} | dict.fromkeys(
-    ("key_serializer", "value_serializer", "value_deserializer"), "Any"
-)
+WIDER = {
+    "assign": "Iterable[tuple[str, int]] | None",
+    "key_serializer": "Any",
+    "value_serializer": "Any",
+    "value_deserializer": "Deserializes[ValueT] | Callable[[bytes], ValueT] | None",
+    "serde": "Deserializes[ValueT] | None",
+}
 """What settings take besides what their models hold."""
 
 
@@ -76,8 +80,9 @@ def source() -> str:
     parts = [BEGIN]
     for name, model in MODELS.items():
         fields, texts = model.model_fields, descriptions(model)
+        generic = " Generic[ValueT]," if any("ValueT" in WIDER.get(each, "") for each in fields) else ""
         lines = [
-            f"class {name}(TypedDict, total=False):",
+            f"class {name}(TypedDict,{generic} total=False):",
             f'    """Settings, as in :class:`raftlog.config.{model.__name__}`:',
             "",
         ]

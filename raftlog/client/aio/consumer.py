@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequenc
 from datetime import datetime
 from functools import partial, wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import Handle
@@ -29,6 +29,7 @@ from raftlog.client.consumer.offsets import (
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, ConcurrentUse
 from raftlog.record.types import Record, TopicPartition
+from raftlog.record.value_types import ValueT
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -70,7 +71,7 @@ def exclusive(
     return decorate
 
 
-class Consumer(Handle):
+class Consumer(Handle, Generic[ValueT]):
     """As :class:`raftlog.Consumer`; belongs to one task at a time. Made by
     :meth:`raftlog.aio.Log.consumer`."""
 
@@ -81,7 +82,7 @@ class Consumer(Handle):
         self._assignment = self._core.assignment
         self._use = ExclusiveUse()
 
-    async def poll(self, timeout: float = 1.0, max_records: int | None = None) -> list[Record]:
+    async def poll(self, timeout: float = 1.0, max_records: int | None = None) -> list[Record[ValueT]]:
         """As :meth:`raftlog.Consumer.poll`."""
         core = self._core
         records_max = core.config.max_poll_records if max_records is None else check_count(max_records)
@@ -163,13 +164,13 @@ class Consumer(Handle):
             case _:
                 return await action
 
-    def __aiter__(self) -> AsyncIterator[Record]:
+    def __aiter__(self) -> AsyncIterator[Record[ValueT]]:
         """Record after record, for ever; ends when the consumer is closed."""
         return self.records()
 
     def records(
         self, until: Literal["end"] | None = None, idle_timeout: float | None = None
-    ) -> AsyncIterator[Record]:
+    ) -> AsyncIterator[Record[ValueT]]:
         """As :meth:`raftlog.Consumer.records`. A timeout around ``anext`` does not end the iteration."""
         return Records(self, until, idle_timeout)
 

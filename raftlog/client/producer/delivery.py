@@ -29,7 +29,7 @@ from raftlog.errors import NotRunning, RequestTimeout
 from raftlog.record.types import BatchRange, RecordMetadata
 
 if TYPE_CHECKING:
-    from raftlog.actors.refs import ObjectRef
+    from ray import ObjectRef
 
 log = logging.getLogger("raftlog.client")
 

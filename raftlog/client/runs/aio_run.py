@@ -5,19 +5,19 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import Any, ParamSpec, Self, TypeVar, overload
+from typing import Any, Generic, ParamSpec, Self, overload
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import Handle, leaving
 from raftlog.client.runs.core import RunCore
+from raftlog.record.value_types import PlainT, Undeclared, ValueT
 from raftlog.serde import Serde
 from raftlog.units import Span
 
 P = ParamSpec("P")
-T = TypeVar("T")
 
 
-class Run(Handle):
+class Run(Handle, Generic[ValueT]):
     """As :class:`raftlog.Run`, with ``async with`` and ``await``. Made by :meth:`raftlog.aio.Log.run`. It
     takes over the run where its ``async with`` begins."""
 
@@ -39,11 +39,23 @@ class Run(Handle):
 
     @overload
     async def step(
-        self, name: str, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> T: ...
+        self: Run[Undeclared],
+        name: str,
+        fn: Callable[P, Awaitable[PlainT]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> PlainT: ...
 
     @overload
-    async def step(self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def step(
+        self: Run[Undeclared], name: str, fn: Callable[P, PlainT], /, *args: P.args, **kwargs: P.kwargs
+    ) -> PlainT: ...
+
+    @overload
+    async def step(
+        self, name: str, fn: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs
+    ) -> ValueT: ...
 
     async def step(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """As :meth:`raftlog.Run.step`. If ``fn`` returns something to wait for, such as a coroutine or an

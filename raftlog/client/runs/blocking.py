@@ -5,22 +5,22 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, Generic, ParamSpec, overload
 
 from raftlog.client.cluster.io_handle import IoHandle
 from raftlog.client.cluster.process_client import Connects, ProcessClient
 from raftlog.client.runs.core import RunCore
 from raftlog.errors import SerializationError
+from raftlog.record.value_types import PlainT, Undeclared, ValueT
 from raftlog.serde import Serde
 from raftlog.units import Span
 
 P = ParamSpec("P")
-T = TypeVar("T")
 
 log = logging.getLogger("raftlog.client")
 
 
-class Run(IoHandle[RunCore]):
+class Run(IoHandle[RunCore], Generic[ValueT]):
     """A program of several steps, which another one can continue. Made by :meth:`raftlog.Log.run`.
 
     Steps may run on several threads at once.
@@ -42,7 +42,15 @@ class Run(IoHandle[RunCore]):
         """The steps that are finished, by this program or earlier ones, in the order in which they ended."""
         return tuple(self._core.kept)
 
-    def step(self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    @overload
+    def step(
+        self: Run[Undeclared], name: str, fn: Callable[P, PlainT], /, *args: P.args, **kwargs: P.kwargs
+    ) -> PlainT: ...
+
+    @overload
+    def step(self, name: str, fn: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> ValueT: ...
+
+    def step(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Return ``fn(*args, **kwargs)``, or what it has returned in an earlier program.
 
         A step that was interrupted is done again from its beginning. What it changes elsewhere should bear
@@ -54,8 +62,7 @@ class Run(IoHandle[RunCore]):
             fn: called on this thread. What it raises is raised here, and nothing is kept.
 
         Returns:
-            The result as it was kept. So with JSON, a tuple is a list, the first time and later, although
-            type checkers take it for what ``fn`` returns.
+            The result as it was kept. So with JSON, a tuple is a list, the first time and later.
 
         Raises:
             ConfigError: the program had a step of that name already.
@@ -67,7 +74,7 @@ class Run(IoHandle[RunCore]):
         kept = core.begin(name)
         if kept is not None:
             log.info("run %r: step %r was done before", core.name, name)
-            return cast("T", core.decode(name, kept))
+            return core.decode(name, kept)
         try:
             result = fn(*args, **kwargs)
             if inspect.isawaitable(result):
@@ -83,7 +90,7 @@ class Run(IoHandle[RunCore]):
         except BaseException:  # raised again
             core.failed(name)
             raise
-        return cast("T", core.decode(name, kept))
+        return core.decode(name, kept)
 
     def forget(self, *steps: str) -> None:
         """Drop results, so that these steps are done again.

@@ -10,7 +10,7 @@ from datetime import datetime
 from functools import partial, wraps
 from threading import get_ident
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Literal, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, Literal, ParamSpec, Self, TypeVar
 
 from raftlog.client.cluster.handle import Handle
 from raftlog.client.cluster.process_client import ProcessClient
@@ -31,6 +31,7 @@ from raftlog.client.consumer.offsets import (
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, ConcurrentUse
 from raftlog.record.types import Record, TopicPartition
+from raftlog.record.value_types import ValueT
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -75,7 +76,7 @@ def exclusive(
     return decorate
 
 
-class Consumer(Handle):
+class Consumer(Handle, Generic[ValueT]):
     """Reads records. Made by :meth:`raftlog.Log.consumer`.
 
     One thread may use it at a time; any thread may call ``close``. A partition is named ``(topic, number)``.
@@ -98,7 +99,7 @@ class Consumer(Handle):
         io.call(self._core.start())
         self._dependents.add(self._core)
 
-    def poll(self, timeout: float = 1.0, max_records: int | None = None) -> list[Record]:
+    def poll(self, timeout: float = 1.0, max_records: int | None = None) -> list[Record[ValueT]]:
         """Return the next records as soon as there are any, or none after ``timeout`` seconds.
 
         In a group, partitions are taken over and given up during this call.
@@ -223,13 +224,13 @@ class Consumer(Handle):
             case _:
                 return self._io.call(action)
 
-    def __iter__(self) -> Iterator[Record]:
+    def __iter__(self) -> Iterator[Record[ValueT]]:
         """As :meth:`records` without arguments."""
         return self.records()
 
     def records(
         self, until: Literal["end"] | None = None, idle_timeout: float | None = None
-    ) -> Iterator[Record]:
+    ) -> Iterator[Record[ValueT]]:
         """Iterate over the records, one by one.
 
         The iteration ends when the consumer is closed. If another thread closes it, records that auto commit
