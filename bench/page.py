@@ -322,9 +322,10 @@ def queues_table(_results: Results) -> str:
     if "after_kill_s" not in one:
         return markdown(columns, rows)
     kills = sorted(one["after_kill_s"])
-    late = f"{number(one['late_start_p50_ms'])} ms and {number(one['late_done_per_s'])}/s"
+    rate, start = number(one["late_done_per_s"]), number(one["late_start_p50_ms"])
     return (
-        f"{markdown(columns, rows)}\n\nWith a million finished and 10,000 delayed tasks: {late}. A killed "
+        f"{markdown(columns, rows)}\n\nBehind a million finished tasks {rate} are done in a second. "
+        f"With 10,000 delayed ones besides, a task starts after {start} ms. A killed "
         f"worker's task is with another one after {kills[len(kills) // 2]:.2f} s (at most {kills[-1]:.2f} s)."
     )
 
