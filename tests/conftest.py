@@ -6,9 +6,12 @@ import os
 import signal
 import tempfile
 from collections.abc import Generator
+from functools import cache
 from pathlib import Path
 
 import pytest
+import typer.main
+import typer.testing
 from hypothesis import HealthCheck, settings
 
 from tests.random_inputs import MORE, recombined
@@ -42,6 +45,8 @@ def pytest_configure(config: pytest.Config) -> None:
     state = tempfile.TemporaryDirectory(prefix="raftlog-state-", ignore_cleanup_errors=True)
     os.environ["RAFTLOG_STATE_DIR"] = state.name
     config.add_cleanup(state.cleanup)
+    # Typer builds all commands anew for each one that a test runs, which takes longer than most of them.
+    typer.testing._get_command = typer.main.get_command = cache(typer.main.get_command)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -26,10 +26,10 @@ from simulator.run import Verdict, run_once
 from simulator.swarm import Profile, draw
 from simulator.workload import Workload
 
-SEEDS = (1, 5, 6, 8, 9, 11, 15, 35, 46)
+SEEDS = (1, 5, 6, pytest.param(8, marks=pytest.mark.slow), 9, 11, 15, 35, 46)
 """Short ones with all kinds of faults. `make simulate` runs 500, and checks that what they were to meet, they
 met."""
-SEEDS_TWICE = (5, 6, 35)
+SEEDS_TWICE = (5, 46, *(pytest.param(each, marks=pytest.mark.slow) for each in (6, 35)))
 CANARY_SEEDS_MAX = 40
 
 
@@ -57,10 +57,11 @@ def test_brokers_repair_damaged_files():
     assert result.counts["repairs"]
 
 
-def test_a_seed_repeats_its_run() -> None:
-    runs = [run(draw(seed)) for seed in SEEDS_TWICE]
-    assert runs == [run(draw(seed)) for seed in SEEDS_TWICE]
-    assert len({trace for _, trace in runs}) == len(runs)
+@pytest.mark.parametrize("seed", SEEDS_TWICE)
+def test_a_seed_repeats_its_run(seed: int) -> None:
+    history, trace = run(draw(seed))
+    assert (history, trace) == run(draw(seed))
+    assert trace != run(Profile(seed, values=5, fault_count=0))[1]
 
 
 Patch = pytest.MonkeyPatch

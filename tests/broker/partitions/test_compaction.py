@@ -95,16 +95,16 @@ def test_the_newest_record_of_each_key_stays_on_every_replica() -> None:
 @pytest.mark.slow
 def test_a_quiet_partition_is_compacted_when_a_record_is_old_enough() -> None:
     """Its only segment ends by age, on all replicas, and no record comes after."""
-    host = Compacted(11, max_compaction_lag_ms=600_000, delete_retention_ms=0)
+    host = Compacted(11, max_compaction_lag_ms=120_000, delete_retention_ms=0)
     host.put(5, keys=2)
-    host.loop.run_for(590.0)
+    host.loop.run_for(110.0)
     assert len(host.consume()) == 10
     host.wait(lambda: host.are_compacted(10), 60.0)
     records = host.consume()
     assert len(records) == 2
     host.check(records)
     last = host.leader.node.last_index
-    host.loop.run_for(3000.0)
+    host.loop.run_for(400.0)
     assert host.leader.node.last_index <= last + 1, "nothing is left to do"
     host.close()
 
