@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from tools import manual
+
 ROOT = Path(__file__).parents[2]
 FOLDERS = ("raftlog", "simulator", "tests", "examples", "bench", "deploy", "tools", "docs")
 FILES = {f"/{path.relative_to(ROOT)}" for folder in FOLDERS for path in (ROOT / folder).rglob("*.*")}
 NAMED = re.compile(r"`([a-z_]+(?:/[\w-]+)*\.(?:py|md|yaml|json|js|txt))\b`")
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = manual.hand_written()
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.name))
@@ -22,5 +24,4 @@ def test_named_files_exist(page: Path) -> None:
 
 
 def test_the_pattern_finds_names() -> None:
-    text = (ROOT / "docs" / "ARCHITECTURE.md").read_text(encoding="utf-8")
-    assert len(NAMED.findall(text)) > 50
+    assert sum(len(NAMED.findall(manual.read(page))) for page in PAGES) > 50
