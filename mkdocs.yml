@@ -22,10 +22,13 @@ theme:
     - {media: "(prefers-color-scheme: light)", scheme: default}
     - {media: "(prefers-color-scheme: dark)", scheme: slate}
 extra: {generator: false}
+extra_css: [tools/site_files/manual.css]
+extra_javascript: [tools/site_files/questions.js]
 
 plugins:
   - search:
       separator: '[\s\-,:;!?=\[\]()"`/]+|\.(?!\d)'
+      fields: {title: {boost: 4}}
       pipeline: [stemmer, stopWordFilter, trimmer]
 
 markdown_extensions:

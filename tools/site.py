@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))  # MkDocs loads this file by 
 from tools import manual
 
 _PICTURES: Final = (".png", ".webp", ".svg")
-_WEIGHT: Final = 0.3
+_WEIGHT: Final = 0.6
 """In the search, of the reference and what else is not written for users' questions."""
 
 
@@ -33,6 +33,8 @@ def on_config(config: MkDocsConfig) -> None:
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """The theme's files, all pages, and whatever they link to."""
     found = {each.src_uri: each for each in files if each.src_dir != config.docs_dir}
+    for name in map(str, [*config.extra_css, *config.extra_javascript]):
+        found[name] = File(name, str(manual.ROOT), config.site_dir, False)
     listed = {manual.name_of(page) for page in manual.pages() if not manual.moved(manual.read(page))}
     waiting = [manual.name_of(page) for page in manual.pages()]
     while waiting:

@@ -21,7 +21,7 @@ from raftlog.config import (
 from raftlog.kafka.setting_texts import docstrings
 from raftlog.security.settings import SecurityConfig
 from tools.reference.kafka_defaults import KAFKAS, SIMILAR
-from tools.reference.markdown import inline, sentence, table
+from tools.reference.markdown import inline, joined, sentence, table
 
 MODELS: Final[dict[str, type[Settings]]] = {
     "producer": ProducerConfig,
@@ -52,7 +52,7 @@ All settings, with their defaults. `none` means: no limit, or not set. A time or
 such as `"7d"` or `"1GiB"`, or a number in the unit that the name has; {seconds} are seconds.
 
 Kafka's dotted names work for producers, consumers and topics, too: `log.producer(linger_ms=0)` is
-`log.producer(**{{"linger.ms": 0}})`. The last column has Kafka's name, and Kafka's default where that is
+`log.producer(**{{"linger.ms": 0}})`. Each entry has Kafka's name, and Kafka's default where that is
 another one. An unknown name is a `ConfigError` that suggests the right one.
 
 In Python, settings are arguments, as in `log.consumer("orders", group="billing")`, or a dictionary, as in
@@ -111,7 +111,9 @@ tools set them and look for them.
 def page() -> str:
     seconds = " and ".join(f"`{name}`" for model in MODELS.values() for name in sorted(model.in_seconds))
     missing = table(["Kafka's setting", "here"], _missing())
-    return _PAGE.format(seconds=seconds, missing=missing, **{place: _table(place) for place in MODELS})
+    return _PAGE.format(
+        seconds=seconds, missing=missing, **{place: joined(_entries(place)) for place in MODELS}
+    )
 
 
 def as_text(unit_of_number: str | None, value: object) -> str:
@@ -136,13 +138,7 @@ def kafkas_name(model: type[Settings], name: str) -> str:
     return {ours: theirs for theirs, ours in model.kafka_names.items()}.get(name, name.replace("_", "."))
 
 
-def _table(place: str) -> str:
-    columns = 3 if place == "process" else 4
-    head = ["setting", "default", "what it does", "Kafka's, and its default"]
-    return table(head[:columns], (row[:columns] for row in _rows(place)))
-
-
-def _rows(place: str) -> Iterator[list[str]]:
+def _entries(place: str) -> Iterator[str]:
     model = MODELS[place]
     for name, field in model.model_fields.items():
         default = as_text(model.unit_of(name), field.default)
@@ -150,11 +146,15 @@ def _rows(place: str) -> Iterator[list[str]]:
             theirs, other = kafkas_name(model, name), KAFKAS[place][name]
         else:
             theirs, other = SIMILAR.get(name, ("", "")) if place == "broker" else ("", "")
-        differs = f": {other}" if other and other != default else ""
-        yield [f"`{name}`", default, inline(docstrings(model)[name]), theirs and f"`{theirs}`{differs}"]
+        differs = f" (default: {other})" if other and other != default else ""
+        yield _entry(name, inline(docstrings(model)[name]), default, theirs and f"`{theirs}`{differs}")
     for name in WORKING if place == "topic" else ():
         stored = kafka_settings.STORED[name]
-        yield [f"`{name.replace('.', '_')}`", stored.default, sentence(inline(stored.meaning)), f"`{name}`"]
+        yield _entry(name.replace(".", "_"), sentence(inline(stored.meaning)), stored.default, f"`{name}`")
+
+
+def _entry(name: str, text: str, default: str, kafkas: str) -> str:
+    return f"### `{name}`\n\n{text}\n\nDefault: {default}." + (kafkas and f" In Kafka: {kafkas}.")
 
 
 def _missing() -> Iterator[list[str]]:
