@@ -592,7 +592,12 @@ class ProcessConfig(Settings):
     semantics: Semantics = "exactly-once"
     """The delivery semantics."""
     retries: Annotated[int, Field(ge=0)] = 3
-    """How often the function is called again for a record for which it has raised an exception."""
+    """How often the function is called again for a record for which it has raised an exception. With
+    "at-most-once" it is 0 unless it is set, because each call may have effects."""
+    on_error: Literal["dead-letters", "raise"] = "dead-letters"
+    """What becomes of a record for which the function still raises, or whose outputs are refused.
+    dead-letters: it goes to that topic. raise: the worker stops there, and ``wait()`` raises
+    ProcessingFailed."""
     order: Literal["partition", "none", "key"] = "partition"
     """partition: the workers share the partitions, and each partition's records are processed in their order.
     none: they share the records, so there may be any number of workers. key: the same, and one record of a
@@ -621,6 +626,10 @@ class ProcessConfig(Settings):
     on_step: Callable[[str], None] | None = None
     """Called after each step of a batch: "polled", "transformed", "sent", "committed". For tests that kill
     the process at that point."""
+
+    def _implied(self) -> dict[str, Any]:
+        is_once = self.semantics == "at-most-once" and "retries" not in self.model_fields_set
+        return {"retries": 0} if is_once else {}
 
     def _check(self) -> None:
         ours = {"group", "assign", "semantics", "transactional_id", "transaction_timeout_ms"}

@@ -168,6 +168,13 @@ class DeserializationError(RaftlogError, ValueError):
     hint = "seek past it with consumer.seek(topic_partition, offset + 1)"
 
 
+class ProcessingFailed(RaftlogError):
+    """A worker of ``log.process`` with ``on_error="raise"`` has stopped at a record: its function has raised,
+    which is this error's cause, or an output was refused. Details: topic, partition, offset."""
+
+    hint = "mend the function and start it again: it goes on from what the group has committed"
+
+
 # -- damaged bytes -------------------------------------------------------------------------------------------
 
 

@@ -18,6 +18,10 @@ Size: TypeAlias = int | str
 """A size: bytes, or a text such as "1GB" or "1GiB"."""
 Unit: TypeAlias = Literal["ms", "s", "bytes"]
 
+LIKELY_MS_MIN: Final = 10**10
+LIKELY_MS_MAX: Final = 10**15
+"""Between these, a point in time is not doubted: see :func:`doubt_moment`."""
+
 _TIME_UNITS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
 _TIME_WORDS: Final = _TIME_UNITS | {
     word + plural: size
@@ -97,6 +101,17 @@ def parse_span(text: str) -> int | None:
     """The milliseconds of a text that has a unit, such as "90s" or "1h30m". None: it is no such text."""
     fine = _sum_of(text, _TIME_WORDS, _PARTS_MAX)
     return None if fine is None else (fine + _FINE // 2) // _FINE
+
+
+def doubt_moment(ms: int) -> str:
+    """Say so if a number of milliseconds since 1970 looks like the present time in another unit."""
+    unit = (
+        {10: "seconds", 16: "microseconds", 19: "nanoseconds"}.get(len(str(ms))) if 0 < ms < 2**62 else None
+    )
+    if unit is None:
+        return ""
+    when = "in 1970" if ms < LIKELY_MS_MIN else "thousands of years ahead"
+    return f"{ms} looks like {unit}, but counts as milliseconds, and so is {when}"
 
 
 def _plain_number(text: str) -> float | None:

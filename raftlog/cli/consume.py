@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import time
 from collections import deque
@@ -21,6 +22,7 @@ from raftlog.cli.session import ClusterOption, connected, for_terminal, reader_g
 from raftlog.cli.times import TIMES_HELP, check_number, parse_time, say_time
 from raftlog.cli.topics import TopicArgument
 from raftlog.errors import ConfigError, CorruptBatch, RaftlogError, StaleMember
+from raftlog.names import did_you_mean
 from raftlog.record.search import PATTERN_HELP
 
 if TYPE_CHECKING:
@@ -127,6 +129,7 @@ def consume(
         if key is not None or search is not None:
             raise typer.BadParameter("--group excludes --key and --search: it commits what was printed")
         with connected(ctx, cluster) as log:
+            _doubt_group(log, group)
             _consume_in_group(log, topic, group, output, follow, skip_unreadable)
         return
     selection = Selection(partition or [], make_filter(key, search))
@@ -134,6 +137,8 @@ def consume(
     if position.where is Where.TIME:
         typer.echo(f"from {say_time(position.number)} on", err=True)
     with connected(ctx, cluster) as log, _consumer(log, topic, list(selection.places)) as consumer:
+        if position.where is Where.OFFSET:
+            _doubt_offset(log, topic, position.number)
         seek(log, consumer, position)
         for assigned in consumer.assignment():
             if assigned.partition in selection.firsts:
@@ -141,6 +146,21 @@ def consume(
         read = partial(_follow if follow else _to_end, consumer)
         chunks = _past_unreadable(consumer, read, say) if skip_unreadable else read()
         output.print_all(selection.select(consumer, chunks))
+
+
+def _doubt_offset(log: Log, topic: str, offset: int) -> None:
+    """Say so if no partition has come so far: the number may be meant as a time."""
+    end = max(each.committed for each in log.describe_topic(topic).partitions)
+    if offset > end:
+        say(f"warning: --from {offset} is an offset, and no partition is beyond {end}; a time is @MS or 2h")
+
+
+def _doubt_group(log: Log, group: str) -> None:
+    """Say so if a new group has nearly the name of another one."""
+    with contextlib.suppress(RaftlogError):  # reading will tell, if it matters
+        known = log.groups()
+        if group not in known and (remark := did_you_mean(group, known)):
+            say(f"warning: group {group!r} is created{remark}")
 
 
 def _consume_in_group(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
@@ -10,18 +11,24 @@ import msgspec
 from raftlog.cli.lines import BadLine, Line, parse_moment
 
 _NO_JSON: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-_ONE_A_LINE: Final = "jq -c . FILE puts each value on one line, and jq -c '.[]' FILE each item of a list"
+_ITEMS: Final = "jq -c '.[]' FILE puts each item of a list on one line"
+_ONE_A_LINE: Final = f"{_ITEMS}, and jq -c . FILE each value"
+_IS_LIST: Final = f"warning: line 1 is a list, and becomes one record; {_ITEMS}"
+_LIST_OF_OBJECTS: Final = re.compile(rb"\[\s*\{")
 _ANY: Final = msgspec.json.Decoder(msgspec.Raw)
 _FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
-def json_values(lines: Iterable[bytes], key: str | None, time: str | None) -> Iterator[Line]:
+def json_values(
+    lines: Iterable[bytes], key: str | None, time: str | None, warn: Callable[[str], None]
+) -> Iterator[Line]:
     """Check that each line is JSON, and yield it as it is written. Empty lines are ignored.
 
     Args:
         lines: the input.
         key: the field that has the keys: a text, a number as it is written, or null for none.
         time: the field that has the times; see :func:`parse_moment`.
+        warn: prints a line.
 
     Raises:
         BadLine: a line is no JSON, or lacks such a field.
@@ -35,6 +42,8 @@ def json_values(lines: Iterable[bytes], key: str | None, time: str | None) -> It
         except _NO_JSON as error:
             raise BadLine(f"line {number} is no JSON value: {error}", hint=_ONE_A_LINE) from None
         if key is None and time is None:
+            if number == 1 and _LIST_OF_OBJECTS.match(value):
+                warn(_IS_LIST)
             yield Line(None, value)
             continue
         try:
@@ -69,6 +78,8 @@ def warn_of_json(lines: Iterable[Line], key: str | None, warn: Callable[[str], N
         value = (first.value or b"").strip()
         if value in (b"[", b"{") or value.startswith(b"```"):
             warn(f"warning: each line becomes a record, also {value[:3].decode()!r}; --jsonl takes JSON only")
+        elif _LIST_OF_OBJECTS.match(value):
+            warn(_IS_LIST)
         elif key is not None and _has_field(value, key):
             warn(f"warning: every record gets the key {key!r}; with --jsonl its field {key!r} is the key")
         yield first

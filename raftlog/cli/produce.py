@@ -150,11 +150,15 @@ def produce(
     ):
         if names_partitions and sys.stdin.buffer.seekable():  # a file, and no pipe
             _check_partitions(log, topic, partitions_needed(sys.stdin.buffer))
+        if sys.stdin.isatty():
+            log.describe_topic(topic)  # before anything is typed
+            if not quiet:
+                say("each line that you type becomes a record; Ctrl-D ends")
         lines: Iterable[Line]
         if csv:
             lines = Rows(source, SEPARATORS.get(separator_name or ""), key, time)
         elif jsonl:
-            lines = json_values(source, key, time)
+            lines = json_values(source, key, time, say)
         elif json:
             lines = json_records(source)
         else:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 import threading
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import replace
@@ -51,7 +52,7 @@ def start(options: StartOptions) -> Log:
     """See :func:`raftlog.start`."""
     if options.tls not in (None, "auto"):
         raise ConfigError(f"tls={options.tls!r}: there is only 'auto'")
-    _refuse_servers("start")
+    _check_environment("start", options.name)
     from raftlog.actors import launch
 
     bootstrap = launch.start(options)
@@ -61,14 +62,25 @@ def start(options: StartOptions) -> Log:
     return log
 
 
-def _refuse_servers(call: str) -> None:
-    """Raise ConfigError if ``connect`` would use another cluster than the one that this call works on."""
-    servers = Environment.read().servers
+def _check_environment(call: str, name: str) -> None:
+    """Say so if ``connect`` would use another cluster than the one that this call works on.
+
+    Raises:
+        ConfigError: RAFTLOG_SERVERS is set.
+    """
+    environment = Environment.read()
+    servers = environment.servers
     if servers:
         raise ConfigError(
             f"RAFTLOG_SERVERS names a cluster at {shown_address(servers)}, but {call}() works only on the "
             "Ray that is here",
             hint="raftlog.connect() uses that cluster; unset the variable for one that is here",
+        )
+    if name == "default" != environment.cluster:
+        logging.getLogger("raftlog.client").warning(
+            "%s() works on cluster 'default', and not on %r, which RAFTLOG_CLUSTER names for connect()",
+            call,
+            environment.cluster,
         )
 
 
@@ -140,6 +152,8 @@ def find_as_user(
     if servers is None and environment.servers:
         servers = environment.servers
         warn_of_unused_name(name, environment)
+    if servers is None and isinstance(name, str) and re.search(r":\d+$", name):
+        raise ConfigError(f"{shown_address(name)!r} is no cluster's name: addresses are given as servers=")
     if user is None and password is None and token is None:
         token = environment.token
     if token is None:
@@ -243,7 +257,7 @@ def find(name: str, timeout: float, transport: Transport | None = None) -> Boots
 
 def shutdown(name: str = "default", force: bool = False) -> None:
     """See :func:`raftlog.shutdown`."""
-    _refuse_servers("shutdown")
+    _check_environment("shutdown", name)
     from raftlog.actors import launch
 
     launch.stop(name, force, (process_client_id(),))

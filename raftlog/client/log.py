@@ -3,6 +3,7 @@ transactions."""
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from types import TracebackType
@@ -30,7 +31,7 @@ from raftlog.client.settings import (
     QueueSettings,
     explains,
 )
-from raftlog.errors import Closed
+from raftlog.errors import Closed, ConfigError
 from raftlog.names import names_of, validate_topic_name
 
 if TYPE_CHECKING:
@@ -178,13 +179,14 @@ class Log(BlockingMethods):
 
         ``fn(record)`` returns the outputs for a record: None, bytes (a value; the key is the record's), an
         ``Output``, or several of these. If it raises, it is called again, up to ``retries`` times. Then the
-        record goes to a topic of dead letters, with headers ``dead.*`` that say why. If it returns anything
-        else, such as a text, the worker ends at that record, and ``wait()`` raises InvalidRecord.
+        record goes to a topic of dead letters, with headers ``dead.*`` that say why; with
+        ``on_error="raise"`` the worker ends there instead. If it returns anything else, such as a text, the
+        worker ends at that record, and ``wait()`` raises InvalidRecord.
 
         With ``semantics="exactly-once"``, the default, a transaction commits outputs, dead letters and the
         group's positions together. So readers of committed records see each result exactly once, whichever
         process fails and whenever. "at-least-once" commits the positions after the outputs are written,
-        "at-most-once" before ``fn`` is called.
+        "at-most-once" before ``fn`` is called, and calls it again only if ``retries`` is set.
 
         With ``order="none"`` the workers share records instead of partitions, as those of a :meth:`queue` do:
         there may be more workers than partitions, and no record waits behind a slow one. With ``order="key"``
@@ -211,6 +213,10 @@ class Log(BlockingMethods):
         from raftlog.client.processing.process_loop import describe_work
 
         work = describe_work(source, sink, group, fn, until, settings)
+        if isinstance(workers, bool) or not hasattr(workers, "__index__"):
+            raise ConfigError(f"workers={workers!r} is not an integer from 1")
+        if workers < 1:
+            logging.getLogger("raftlog.client").warning("workers=%d: one runs, in this process", workers)
         if workers > 1:
             from raftlog.actors.processors import process_in_actors
 

@@ -157,6 +157,10 @@ class ProcessSettings(TypedDict, total=False):
 
     - semantics = 'exactly-once': The delivery semantics.
     - retries = 3: How often the function is called again for a record for which it has raised an exception.
+      With "at-most-once" it is 0 unless it is set, because each call may have effects.
+    - on_error = 'dead-letters': What becomes of a record for which the function still raises, or whose
+      outputs are refused. dead-letters: it goes to that topic. raise: the worker stops there, and ``wait()``
+      raises ProcessingFailed.
     - order = 'partition': partition: the workers share the partitions, and each partition's records are
       processed in their order. none: they share the records, so there may be any number of workers. key: the
       same, and one record of a key is processed at a time, in their order.
@@ -180,6 +184,7 @@ class ProcessSettings(TypedDict, total=False):
 
     semantics: Literal["at-most-once", "at-least-once", "exactly-once"]
     retries: int
+    on_error: Literal["dead-letters", "raise"]
     order: Literal["partition", "none", "key"]
     dead_letters: str | None
     batch_records: int

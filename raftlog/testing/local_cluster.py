@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import shutil
 import tempfile
 import threading
+import weakref
 from collections.abc import Coroutine, Iterable, Mapping
 from pathlib import Path
 from types import TracebackType
@@ -70,7 +72,7 @@ class LocalCluster:
         brokers: int = 1,
         *,
         data_dir: str | Path | None = None,
-        config: BrokerConfig | None = None,
+        config: Mapping[str, Any] | BrokerConfig | None = None,
         kafka: bool = False,
         tls: bool = False,
         users: Mapping[str, str] | None = None,
@@ -78,6 +80,7 @@ class LocalCluster:
     ) -> None:
         if brokers < 1:
             raise ValueError(f"a cluster has at least one broker, not {brokers}")
+        config = None if config is None else BrokerConfig.model_validate(config)
         self._count = brokers
         self._temporary = data_dir is None
         self.data_dir = Path(data_dir) if data_dir is not None else Path(tempfile.mkdtemp(prefix="raftlog-"))
@@ -105,6 +108,7 @@ class LocalCluster:
         self._brokers: dict[int, Broker] = {}
         self._plan: FoundingPlan | None = None
         self._log: Log | None = None
+        self._logs: weakref.WeakSet[Log] = weakref.WeakSet()
         self._governing: asyncio.Task[None] | None = None
         self._controller_client: ClusterClient | None = None
 
@@ -231,12 +235,11 @@ class LocalCluster:
 
     def stop(self) -> None:
         """Close the log and the brokers; a temporary folder is removed."""
-        log, self._log = self._log, None
-        try:
-            if log is not None:
-                log.close()
-        finally:
-            self._stop_brokers()
+        self._log = None
+        with contextlib.ExitStack() as closing:
+            closing.callback(self._stop_brokers)
+            for log in list(self._logs):
+                closing.callback(log.close)
 
     def _stop_brokers(self) -> None:
         try:
@@ -300,8 +303,14 @@ class LocalCluster:
     def log(self) -> Log:
         """A Log of this cluster, closed with it; a new one where a test has closed it."""
         if self._log is None or self._log.closed:
-            self._log = Log(self.bootstrap)
+            self._log = self._another_log()
         return self._log
+
+    def _another_log(self) -> Log:
+        """A Log that shares nothing with others, and is closed with the cluster."""
+        log = Log(self.bootstrap)
+        self._logs.add(log)
+        return log
 
     @property
     def servers(self) -> str:

@@ -2,7 +2,7 @@
 
 ``raftlog_cluster``: a :class:`raftlog.testing.LocalCluster` of one broker, shared by the tests of a module.
 ``raftlog_log``: its Log.
-``raftlog_connected``: the same, and ``raftlog.connect()`` and ``raftlog.start()`` return it, too.
+``raftlog_connected``: the same, and ``raftlog.connect()`` and ``raftlog.start()`` lead to its cluster.
 ``raftlog_topic``: the name of a topic that no other test has. The test creates it.
 """
 
@@ -44,12 +44,13 @@ def raftlog_topic(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def raftlog_connected(raftlog_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> Log:
-    """``raftlog_log``. Until the test ends, the tested code gets it from ``raftlog.connect()`` and
-    ``raftlog.start()``, too, whatever the arguments, and ``raftlog.aio`` connects to the same cluster."""
+    """``raftlog_log``. Until the test ends, ``raftlog.connect()`` and ``raftlog.start()`` in the tested code
+    lead to its cluster, whatever the arguments, and so do those of ``raftlog.aio``. As with a real cluster,
+    each call returns a Log of its own."""
     from raftlog.client import connect
 
-    monkeypatch.setattr(connect, "start", lambda *_, **__: raftlog_cluster.log)
-    monkeypatch.setattr(connect, "connect", lambda *_, **__: raftlog_cluster.log)
+    monkeypatch.setattr(connect, "start", lambda *_, **__: raftlog_cluster._another_log())
+    monkeypatch.setattr(connect, "connect", lambda *_, **__: raftlog_cluster._another_log())
     monkeypatch.setattr(connect, "find_as_user", lambda *_, **__: raftlog_cluster.bootstrap)
     monkeypatch.setattr(connect, "shutdown", lambda *_, **__: None)
     return raftlog_cluster.log

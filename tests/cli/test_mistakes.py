@@ -8,8 +8,10 @@ import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource
 from waiting import PATIENCE_S
 
+from raftlog import serde
 from raftlog.cli import groups
-from raftlog.errors import InvalidRecord, UnknownGroup
+from raftlog.client import connect
+from raftlog.errors import ConfigError, InvalidRecord, UnknownGroup
 
 
 def test_a_mistyped_group_is_not_reset_in_silence(run, cluster, monkeypatch, caplog):
@@ -74,3 +76,76 @@ def test_kafkas_tools_are_told_how_many_replicas_acknowledge(cluster):
         cluster.log.create_topic(f"of-{replicas}", replication_factor=replicas)
         (asked,) = admin.describe_configs([ConfigResource("topic", f"of-{replicas}")]).values()
         assert asked.result(PATIENCE_S)["min.insync.replicas"].value == majority
+
+
+def test_times_in_another_unit_are_warned_of(cluster, caplog):
+    log, now = cluster.log, 1_767_258_000
+    log.create_topic("dated")
+    with log.producer() as producer:
+        for timestamp_ms in (0, 5, -1, now * 1000):
+            producer.send("dated", b"", timestamp_ms=timestamp_ms)
+        assert not caplog.messages
+        for _ in range(2):
+            producer.send("dated", b"", timestamp_ms=now)
+    with log.producer() as producer:
+        producer.send_batch("dated", [b""], timestamp_ms=now * 10**9)
+    for to in (now, 42):
+        log.reset_offsets("readers", "dated", to, create=True)
+    said = ("like seconds", "like nanoseconds", "like seconds", "not as an offset")
+    assert all(words in message for words, message in zip(said, caplog.messages, strict=True))
+
+
+def test_one_value_is_no_batch(cluster):
+    cluster.log.create_topic("batched")
+    with cluster.log.producer(value_serializer=serde.json, key_serializer=serde.string) as producer:
+        for values, keys in (("text", None), ({"id": 7}, None), ([1, 2], "ab")):
+            with pytest.raises(InvalidRecord, match="not a list"):
+                producer.send_batch("batched", values, keys)
+
+
+def test_a_group_that_never_commits_is_told(cluster, caplog):
+    log = cluster.log
+    log.create_topic("mail")
+    with log.producer() as producer:
+        producer.send("mail", b"")
+    for group, settings in {"forgets": {}, "means-it": {"auto_commit": False}, "commits": {}}.items():
+        with log.consumer("mail", group=group, **settings) as consumer:
+            assert list(consumer.records(until="end"))
+            if group == "commits":
+                consumer.commit()
+    with log.consumer("mail", group="commits") as consumer:
+        assert not list(consumer.records(until="end"))
+    assert [each.partition(" will get")[0] for each in caplog.messages] == ["group forgets"]
+
+
+def test_no_workers(cluster, caplog):
+    cluster.log.create_topic("idle")
+    with pytest.raises(ConfigError, match="workers='3'"):
+        cluster.log.process("idle", None, "idlers", print, workers="3")
+    cluster.log.process("idle", None, "idlers", print, workers=0).stop()
+    assert "workers=0: one runs" in caplog.text
+
+
+def test_an_address_is_no_name_and_the_variable_of_names_is_minded(monkeypatch, caplog):
+    with pytest.raises(ConfigError, match="servers="):
+        connect.find_as_user("127.0.0.1:1", 1, None)
+    monkeypatch.setenv("RAFTLOG_CLUSTER", "staging")
+    for name in ("staging", "other", "default"):
+        connect._check_environment("shutdown", name)
+    assert ["not on 'staging'" in each for each in caplog.messages] == [True]
+
+
+def test_commands_that_do_something_else_than_was_meant_say_so(run, cluster):
+    cluster.log.create_topic("slips")
+    cluster.log.commit_offsets("auditors", {("slips", 0): 0})
+    for words, arguments in {
+        "nothing is changed": "topics alter slips",
+        "is an offset": "consume slips --from 1767258000000",
+        "did you mean 'auditors'": "consume slips --group audtiors",
+        "did you mean 'slips'": "topics describe slisp",
+        "a time is a date": "groups reset auditors slips --to yesterday",
+        "no user 'nobody' yet": "quotas set producer_byte_rate=1GB --user nobody",
+        "line 1 is a list": "produce slips --jsonl",
+        "still get in without a login": "users add ann",
+    }.items():
+        assert words in run(*arguments.split(), input='[{"id": 1}]\n').stderr

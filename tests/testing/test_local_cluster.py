@@ -28,7 +28,9 @@ def test_tested_code_connects_by_itself(
     raftlog_connected: raftlog.Log, raftlog_topic: str, number: int
 ) -> None:
     raftlog.connect("any").create_topic(raftlog_topic)
-    assert raftlog.start(ephemeral=True) is raftlog_connected
+    with raftlog.start(ephemeral=True).producer() as producer:
+        raftlog.connect().close()  # as a helper of the tested code does
+        producer.send(raftlog_topic, b"").result()
 
     async def names() -> list[str]:
         async with await raftlog.aio.connect() as log:

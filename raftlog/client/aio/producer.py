@@ -15,7 +15,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import Handle, leaving, not_picklable
 from raftlog.client.cluster.waiting import Deadline, wait_until
 from raftlog.client.consumer.group_membership import positions_of
-from raftlog.client.producer.core import Pending, ProducerCore, not_delivered, warn_of_dropped
+from raftlog.client.producer.core import Pending, ProducerCore, warn_of_dropped
 from raftlog.client.producer.delivery import BatchDelivery, Delivery, when_all_done
 from raftlog.client.producer.queue_tasks import QueueTask, finish_in
 from raftlog.client.producer.transaction_manager import TransactionManager
@@ -124,7 +124,7 @@ class Producer(Handle):
     async def _flush(self, timeout: float | None) -> None:
         batches = self._core.accumulator.close_open_batches()
         if batches and not await wait_until(partial(when_all_done, batches), timeout):
-            raise not_delivered(sum(batch.count for batch in batches if not batch.done), timeout)
+            raise self._core.not_delivered(sum(batch.count for batch in batches if not batch.done), timeout)
         self._core.raise_failures()
 
     async def close(self, timeout: float | None = None) -> None:

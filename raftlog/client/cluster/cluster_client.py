@@ -21,6 +21,7 @@ import msgspec
 from raftlog.client.cluster.arguments import check_request
 from raftlog.client.cluster.connections import Bootstrap, Connections
 from raftlog.client.cluster.dependents import Dependents
+from raftlog.client.cluster.full_disk import FullDisk
 from raftlog.client.cluster.leaderless import Leaderless
 from raftlog.client.cluster.metadata_cache import NO_LEADER, MetadataCache, PartitionView, TopicView
 from raftlog.client.cluster.producer_id_pool import ProducerIdPool
@@ -32,6 +33,7 @@ from raftlog.errors import (
     NotLeader,
     RaftlogError,
     RequestTimeout,
+    StorageFull,
     UnknownPartition,
     UnknownReplica,
     UnknownTopic,
@@ -125,6 +127,7 @@ class ClusterClient:
         """The last error because of which no broker could be reached."""
         self.suggestions: Suggestions | None = None
         """Set for the clients of users' programs, where a person reads the errors."""
+        self.full_disk: Final = FullDisk(runtime.wall_ms)
         self.leaderless = Leaderless(bootstrap.name)
         self._unanswered: set[int] = set()
         """Brokers of a large cluster that were asked for leaders."""
@@ -390,6 +393,9 @@ class ClusterClient:
             return await connection.call(request, payload, timeout=min(timeout, REQUEST_TIMEOUT_S))
         except RequestTimeout:
             connection.close()
+            raise
+        except StorageFull as error:
+            self.full_disk.note(error)
             raise
 
     async def call_any(self, request: Request[R], *, timeout: float) -> R:

@@ -4,6 +4,7 @@ which record was the first at a time."""
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, TypeAlias, TypeVar
@@ -28,6 +29,9 @@ from raftlog.net.rpc import (
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.types import TopicPartition
+from raftlog.units import LIKELY_MS_MIN, doubt_moment
+
+log = logging.getLogger("raftlog.client")
 
 T = TypeVar("T")
 PartitionName: TypeAlias = TopicPartition | tuple[str, int]
@@ -363,6 +367,10 @@ def to_ms(when: int | datetime) -> int:
         return (when - _EPOCH) // timedelta(milliseconds=1)
     if isinstance(when, bool) or not isinstance(when, int):
         raise ConfigError(f"a time is milliseconds or a datetime with a timezone, not {when!r}")
+    if doubt := doubt_moment(when):
+        log.warning("the time %s", doubt)
+    elif 0 < when < LIKELY_MS_MIN:
+        log.warning("%d counts as a time in 1970, and not as an offset: those are given by partition", when)
     return when
 
 

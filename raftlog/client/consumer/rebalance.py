@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from operator import attrgetter
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
@@ -36,6 +36,8 @@ from raftlog.net.rpc import GroupOffset
 from raftlog.record.types import TopicPartition
 
 log = logging.getLogger("raftlog.client")
+
+_OF_COMMITS: Final = {"auto_commit", "enable_auto_commit", "semantics", "on_assigned", "on_revoked"}
 
 Row: TypeAlias = tuple[AssignedPartition | None, GroupOffset]
 """An offset to commit, and its partition if this consumer holds it."""
@@ -65,6 +67,8 @@ class RebalanceHandler:
         self._unfinished = False
         self.auto_commits = config.auto_commit
         """Commit what the user has processed. Not after an exception has ended its ``with`` block."""
+        self._knows_of_commits = bool(config.model_fields_set & _OF_COMMITS)
+        """The program has committed, or its settings say who does."""
 
     # -- rebalances ------------------------------------------------------------------------------------------
 
@@ -128,12 +132,28 @@ class RebalanceHandler:
 
     def revoke_all(self) -> Actions[None]:
         """Give up all partitions, before the consumer is closed."""
+        self._warn_if_never_committed()
         self._assignment.close()
         views = self._assignment.views()
         lost = views & self.member.lost
         for change in (Change("lost", lost), Change("revoked", views - lost)):
             if change.views:
                 yield from self._give_up(change)
+
+    def _warn_if_never_committed(self) -> None:
+        """Kafka's consumers commit by default, so people expect that of a group."""
+        if self._knows_of_commits:
+            return
+        self._knows_of_commits = True
+        for each in self._assignment.partitions.values():
+            position, term = self._assignment.handed_out(each)
+            if term != UNKNOWN_TERM and position != each.committed:
+                log.warning(
+                    "group %s will get these records again, because its consumer has committed nothing: call "
+                    "commit(), or set auto_commit (False says that this is meant)",
+                    self.member.group,
+                )
+                return
 
     def _give_up(self, change: Change) -> Actions[None]:
         held, config = self._assignment, self._config
@@ -158,6 +178,7 @@ class RebalanceHandler:
         Raises:
             StaleMember: some of the partitions are lost.
         """
+        self._knows_of_commits = True
         partitions = self._assignment.partitions.values()
         self.member.check(each.view for each in partitions)
         for each in partitions:
@@ -168,6 +189,7 @@ class RebalanceHandler:
 
     def commit(self, offsets: Mapping[PartitionName, Offset] | None, timeout: float) -> Actions[None]:
         """Commit positions, or the given offsets; see :meth:`raftlog.Consumer.commit`."""
+        self._knows_of_commits = True
         if offsets is not None:
             yield from self._commit_given(offsets, timeout)
             return

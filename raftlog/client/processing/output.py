@@ -41,6 +41,10 @@ class WrongResult(TypeError):
     record."""
 
 
+class Pair(list[Output]):
+    """The outputs of a function that has returned a tuple of two values. It may have meant (key, value)."""
+
+
 def outputs_of(made: Any, record: Record) -> list[Output]:
     """The outputs that a function has returned. Bytes become an output with the record's key.
 
@@ -54,7 +58,9 @@ def outputs_of(made: Any, record: Record) -> list[Output]:
     if isinstance(made, bytes | bytearray | memoryview):
         return [Output(as_bytes(made, "value"), record.key)]
     if isinstance(made, Iterable) and not isinstance(made, str | Mapping):
-        return [output for each in made for output in outputs_of(each, record)]
+        outputs = [output for each in made for output in outputs_of(each, record)]
+        is_pair = type(made) is tuple and [*map(type, made)] == [bytes, bytes]
+        return Pair(outputs) if is_pair else outputs
     if inspect.iscoroutine(made):
         made.close()
         raise WrongResult("a coroutine: only raftlog.aio awaits the function")

@@ -19,6 +19,7 @@ Log, and on the event loop for ``raftlog.aio``.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import uuid
 from collections.abc import Mapping, Sequence
@@ -31,10 +32,10 @@ from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.processing.dead_letters import DeadLetterTopics
 from raftlog.client.processing.source import Refused, Source, may_go_away
-from raftlog.client.processing.transformer import Call, Item, Transformer
+from raftlog.client.processing.transformer import LOGGED_MAX, Call, Item, Transformer
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.config import ProcessConfig
-from raftlog.errors import CommitInDoubt, ConfigError, DeliveryFailed, RaftlogError, UnknownTopic
+from raftlog.errors import Closed, CommitInDoubt, ConfigError, DeliveryFailed, RaftlogError, UnknownTopic
 from raftlog.names import validate_topic_name
 
 log = logging.getLogger("raftlog.client")
@@ -57,17 +58,32 @@ def describe_work(
     """
     if until not in (None, "end"):
         raise ConfigError(f"until={until!r} is neither None nor 'end'")
-    if not callable(fn):
-        raise ConfigError(f"fn={fn!r} cannot be called")
+    _check_function(fn)
     topics = (source,) if isinstance(source, str) else tuple(source)
     for topic in (*topics, *(() if sink is None else (sink,))):
         validate_topic_name(topic)
+    if sink in topics and until is None:
+        log.warning("group %s: its sink %r is a source too, so it processes its own outputs", group, sink)
     config = ProcessConfig(**settings)
     name = config.transactional_id or f"{str(group)[:200]}-{uuid.uuid4().hex}"
     work = Work(topics, sink, group, config, name, until == "end")
     work.consumer_config()
     work.producer_config()
     return work
+
+
+def _check_function(fn: object) -> None:
+    """Refuse what would raise for every record, however it is."""
+    if not callable(fn):
+        raise ConfigError(f"fn={fn!r} cannot be called")
+    try:
+        signature = inspect.signature(fn, follow_wrapped=False)
+    except (TypeError, ValueError):  # some functions in C have none
+        return
+    try:
+        signature.bind(None)
+    except TypeError as error:
+        raise ConfigError(f"fn={fn!r} cannot be called with one record: {error}") from None
 
 
 class ProcessLoop:
@@ -92,6 +108,7 @@ class ProcessLoop:
         self._has_begun = False
         self._failures = 0
         """How many steps have failed since a batch was written, or there was none."""
+        self._warned_at = 0
 
     def stop(self) -> None:
         """End after the present batch. Runs on the event loop."""
@@ -110,6 +127,8 @@ class ProcessLoop:
                 await self._run()
             except RaftlogError as error:
                 if self._has_begun or not error.retriable:
+                    if not isinstance(error, Closed):  # perhaps nobody calls wait()
+                        log.warning("group %s: a worker of log.process ends: %s", self._work.group, error)
                     raise
                 # a worker that is restarted while the cluster is down waits for it, as running workers do
                 failures += 1
@@ -117,7 +136,19 @@ class ProcessLoop:
                 await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
             else:
                 break
+        self._warn_if_all_failed()
         return self.stats
+
+    def _warn_if_all_failed(self) -> None:
+        """Then the fault is hardly that of the records."""
+        if self.stats.dead_letters == self.stats.records_in > self._warned_at:
+            self._warned_at = self.stats.records_in
+            log.warning(
+                "group %s: all %d records so far have become dead letters, and count as processed: mend the "
+                "function and reset the group's offsets; on_error='raise' stops at the first one",
+                self._work.group,
+                self._warned_at,
+            )
 
     async def _run(self) -> None:
         async with AsyncExitStack() as stack:
@@ -170,6 +201,8 @@ class ProcessLoop:
         stats.records_in += len(items)
         stats.dead_letters += sum(item.is_dead for item in items)
         stats.records_out += sum(len(item.outputs) for item in items if not item.is_dead)
+        if stats.records_in >= LOGGED_MAX and not self._warned_at:
+            self._warn_if_all_failed()
 
     def _step(self, name: str) -> None:
         if self._config.on_step is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import traceback
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from random import Random
@@ -12,9 +13,9 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.processing.dead_letters import dead_letter, text_of, topic_for
-from raftlog.client.processing.output import Called, WrongResult
+from raftlog.client.processing.output import Called, Pair, WrongResult
 from raftlog.client.processing.work import Output, ProcessStats, Work
-from raftlog.errors import InvalidRecord
+from raftlog.errors import InvalidRecord, ProcessingFailed
 from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")
@@ -24,6 +25,7 @@ RecordT = TypeVar("RecordT", bound=Record)
 LOGGED_MAX: Final = 10
 """So many dead letters of a worker get a log line each. After them the 100th, the 1000th and so on do: if
 each record fails, there may be millions."""
+_FRAMES_MAX: Final = 5
 Call: TypeAlias = Callable[[Iterable[Record], list[Called]], Awaitable[None]]
 
 
@@ -57,6 +59,7 @@ class Transformer:
         self._random = random
         self._dead = 0
         """How many records have become dead letters."""
+        self._has_seen_pair = False
 
     async def transform(self, items: Sequence[Item[Any]]) -> None:
         """Call the function for every record. If it raises, call it again, until it has raised too often."""
@@ -94,6 +97,13 @@ class Transformer:
 
     def _check(self, record: Record, outputs: list[Output]) -> None:
         """Refuse outputs that could not be sent, whatever record they were made of."""
+        if type(outputs) is Pair and not self._has_seen_pair:
+            self._has_seen_pair = True
+            log.warning(
+                "group %s: its function has returned a tuple of two, which becomes two records; one with "
+                "a key is raftlog.Output(value, key), and a list says that two are meant",
+                self._work.group,
+            )
         for each in outputs:
             if not each.topic and self._work.sink is None:
                 raise self._wrong(record, "an output that names no topic, and there is no sink")
@@ -115,19 +125,37 @@ class Transformer:
         await asyncio.sleep(BACKOFF.delay(attempts, self._random))
 
     def make_dead_letter(self, item: Item[Any], error: BaseException, attempts: int) -> None:
-        """Make the record a dead letter, with headers that say why."""
+        """Make the record a dead letter, with headers that say why.
+
+        Raises:
+            ProcessingFailed: ``on_error`` says so.
+        """
         record = item.record
+        if self._config.on_error == "raise":
+            raise ProcessingFailed(
+                f"log.process of group {self._work.group} stops at {record.topic}[{record.partition}] offset "
+                f"{record.offset}: {text_of(error)}",
+                topic=record.topic,
+                partition=record.partition,
+                offset=record.offset,
+            ) from error
         self._dead += 1
         if self._dead <= LOGGED_MAX or str(self._dead).strip("0") == "1":
             log.warning(
-                "group %s: %s[%d] offset %d becomes a dead letter%s: %s",
+                "group %s: %s[%d] offset %d becomes a dead letter%s: %s%s",
                 self._work.group,
                 record.topic,
                 record.partition,
                 record.offset,
                 f", number {self._dead} of this worker" if self._dead > LOGGED_MAX else "",
                 text_of(error),
+                "" if self._dead > 1 else _where(error),
             )
         topic = self._config.dead_letters or topic_for(record.topic)
         item.is_dead = True
         item.outputs = [dead_letter(record, topic, self._work.group, error, attempts)]
+
+
+def _where(error: BaseException) -> str:
+    """The end of an error's traceback, without its message, which may have any length."""
+    return "\n".join(["", *map(str.rstrip, traceback.format_tb(error.__traceback__, -_FRAMES_MAX))])

@@ -11,7 +11,7 @@ import importlib
 import itertools
 import logging
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -55,6 +55,7 @@ from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.record_keys import check_keys, no_key
 from raftlog.record.rows import ListRows, Rows, as_bytes, split_if_unsized
 from raftlog.serde import Serializer
+from raftlog.units import LIKELY_MS_MAX, LIKELY_MS_MIN, about_size, doubt_moment
 
 if TYPE_CHECKING:
     from raftlog.record.arrow import Column
@@ -198,6 +199,7 @@ class ProducerCore:
         self._key_serializer = config.key_serializer
         self._value_serializer = config.value_serializer
         self._routes: dict[str, Route] = {}
+        self._has_doubted = False
         self.transactions: TransactionManager | None = None
         identities: IdentitySource | None = None
         if config.transactional_id is not None:
@@ -278,6 +280,8 @@ class ProducerCore:
                 at = self._wall_ms()
             else:
                 check_timestamp(timestamp_ms)
+                if not LIKELY_MS_MIN <= timestamp_ms < LIKELY_MS_MAX:
+                    self._doubt(timestamp_ms)
         try:
             route = self._routes.get(topic)
         except TypeError:  # not hashable, so not a name: load_topic refuses it
@@ -306,6 +310,12 @@ class ProducerCore:
         """Try again to buffer a record, now that its topic may be known or the buffer may have room."""
         value, key, headers, partition, timestamp_ms = pending.arguments
         return self.send(pending.topic, value, key, headers, partition, timestamp_ms, checked=True)
+
+    def _doubt(self, timestamp_ms: int) -> None:
+        """Warn once of a time in another unit. It is not refused: programs copy other clients' records."""
+        if not self._has_doubted and (doubt := doubt_moment(timestamp_ms)):
+            self._has_doubted = True
+            log.warning("timestamp_ms=%s; retention and lookups by time go by it", doubt)
 
     def _read_headers(self, headers: Iterable[Any], topic: str) -> Pairs:
         route = self._routes.get(topic) if isinstance(topic, str) else None
@@ -361,11 +371,17 @@ class ProducerCore:
                 an iterator can also fail later.
         """
         route = self._routes[topic]
+        for name, given in (("values", values), ("keys", keys)):  # a serializer would take each letter
+            if isinstance(given, (str, bytes, Mapping)) and given:
+                raise InvalidRecord(
+                    f"{name} is one {type(given).__name__}, and not a list with an item for each record"
+                )
         at = self._wall_ms() if timestamp_ms is None else timestamp_ms
         pieces: Iterator[tuple[Any, Any]] = iter([(values, keys)])
         if not (is_column(values) or is_column(keys)):
             pieces = split_if_unsized(values, keys, self.config.buffer_bytes)
         first = self._rows(route, *next(pieces), at)
+        self._doubt(at)
         if partition is not None:
             route.queue(partition)
         rest = (self._rows(route, *piece, at) for piece in pieces)
@@ -501,9 +517,9 @@ class ProducerCore:
                 self._closing = loop.create_task(self._close())
             done, _ = await asyncio.wait([self._closing], timeout=deadline.left())
             if not done:
-                left = self.accumulator.count_unsettled()
+                error = self.not_delivered(self.accumulator.count_unsettled(), timeout)
                 self.stop()
-                raise not_delivered(left, timeout)
+                raise error
 
     async def _close(self) -> None:
         is_cut_off = False
@@ -613,14 +629,15 @@ class ProducerCore:
     def buffer_full(self) -> BufferFull:
         """Make the error of a ``send`` for which the buffer had no room in time."""
         return BufferFull(
-            f"the producer's buffer had no room within {self.max_block_s:g} s: {self.accumulator.used} bytes "
-            "of records are not acknowledged yet"
+            f"the producer's buffer had no room within {self.max_block_s:g} s: "
+            f"{about_size(self.accumulator.used)} of records are not acknowledged yet{self.sender.why_late()}"
         )
 
-
-def not_delivered(count: int, timeout: float | None) -> RequestTimeout:
-    """The error for records that are neither acknowledged nor failed after ``timeout`` seconds."""
-    return RequestTimeout(f"{count} records are still under way after {timeout:g} s")
+    def not_delivered(self, count: int, timeout: float | None) -> RequestTimeout:
+        """The error for records that are neither acknowledged nor failed after ``timeout`` seconds."""
+        return RequestTimeout(
+            f"{count} records are still under way after {timeout:g} s{self.sender.why_late()}"
+        )
 
 
 def warn_of_dropped(producer: object, core: ProducerCore) -> None:

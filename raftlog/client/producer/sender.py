@@ -125,6 +125,8 @@ class Sender:
         self._linger_timer: asyncio.TimerHandle | None = None
         self._turned_at = 0.0
         self._watch_timer: asyncio.TimerHandle | None = None
+        self._retried: ProducerBatch | None = None
+        """The batch that was refused last, to be sent again."""
         self.stopped = False
         cluster.leaders_changed[self._leaders_changed] = None
         if identities is None:
@@ -146,6 +148,16 @@ class Sender:
         error = Closed("the producer was closed before the record was delivered")
         for batch in unsettled:
             self._fail(batch, error)
+
+    def why_late(self) -> str:
+        """The end of a message about records that are not acknowledged: the reason, if one is known. Any
+        thread may call this."""
+        for queue in list(self._active):
+            if why := self._cluster.leaderless.why(queue.view):
+                return f"; {queue.view} has no leader: {why}"
+        batch = self._retried
+        error = self._cluster.full_disk.recent if batch is None else batch.last_error
+        return "" if error is None else f"; the last error was {type(error).__name__}: {error}"
 
     def _sequences(self) -> dict[PartitionKey, tuple[Identity, int]] | None:
         """Return identity and next sequence of each partition written to; None if one of them is not
@@ -382,6 +394,9 @@ class Sender:
         if verdict is Verdict.FAIL:
             self._fail(batch, error)
             return
+        self._retried = batch
+        if isinstance(error, StorageFull):
+            self._cluster.full_disk.note(error)
         if isinstance(error, NotLeader):
             self._cluster.note_refusal(queue.view, connection, error)
         elif isinstance(error, (LeadershipLost, UnknownReplica)):
@@ -571,6 +586,8 @@ class Sender:
 
     def _settle(self, batch: ProducerBatch, base_offset: int, error: BaseException | None = None) -> None:
         batch.complete(base_offset, error)
+        if batch is self._retried:
+            self._retried = None
         self.accumulator.release(batch)  # before the callbacks, which may send again
         batch.run_callbacks()
 

@@ -19,7 +19,7 @@ from raftlog.client.cluster.process_client import Connects, ProcessClient
 from raftlog.client.cluster.waiting import Deadline, block_until
 from raftlog.client.consumer.group_membership import positions_of
 from raftlog.client.producer.batches import ProducerBatch
-from raftlog.client.producer.core import EncodedBatch, Pending, ProducerCore, not_delivered, warn_of_dropped
+from raftlog.client.producer.core import EncodedBatch, Pending, ProducerCore, warn_of_dropped
 from raftlog.client.producer.delivery import BatchDelivery, Completion, Delivery
 from raftlog.client.producer.queue_tasks import QueueTask, finish_in
 from raftlog.client.producer.transaction_manager import TransactionManager
@@ -221,7 +221,7 @@ class Producer(Handle):
         core.accumulator.inbox.check_may_block()
         batches: list[Completion] = []
         if not block_until(partial(core.accumulator.when_flushed, batches), timeout):
-            raise not_delivered(sum(batch.count for batch in batches if not batch.done), timeout)
+            raise core.not_delivered(sum(batch.count for batch in batches if not batch.done), timeout)
 
     def _count_unacknowledged(self) -> int:
         """Count the records that are under way, and the failed ones that ``flush`` would report. This counts

@@ -253,7 +253,7 @@ def test_millions_of_dead_letters_do_not_fill_the_log(caplog: pytest.LogCaptureF
             raise ValueError("never")
 
         assert world.process(never, retries=0).dead_letters == 1100
-    lines = [each.getMessage() for each in caplog.records if "dead letter" in each.getMessage()]
+    lines = [each.getMessage() for each in caplog.records if "a dead letter" in each.getMessage()]
     assert len(lines) == 12
     assert "number 1000 of this worker" in lines[-1]
 

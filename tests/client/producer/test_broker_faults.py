@@ -10,12 +10,14 @@ from typing import Any
 import pytest
 
 from raftlog.errors import (
+    BufferFull,
     CorruptBatch,
     DeliveryTimeout,
     LeadershipLost,
     OutOfOrderSequence,
     ProducerFenced,
     RaftlogError,
+    RequestTimeout,
     StorageFull,
     UnknownProducer,
     UnknownTopic,
@@ -230,6 +232,32 @@ def test_delivery_timeout_says_whether_it_may_have_been_written(world: SimWorld)
     assert took <= 2.001
     assert partition.values().count(b"after") == 1
     assert partition.values()[:-1] == numbered(7)[: len(partition.values()) - 1]
+
+
+@pytest.mark.parametrize("refused", ["records", "the producer id"])
+def test_a_full_disk_is_told_at_once_and_in_later_errors(world: SimWorld, caplog: Any, refused: str) -> None:
+    world.cluster.create(TOPIC)
+    full = StorageFull("no room on the device")
+    if refused == "records":
+        world.cluster.faults.extend([refuse(full)] * 1000)
+    else:
+        world.cluster.refuse_identity = lambda broker_id: full
+
+    async def work() -> None:
+        async with world.log() as log:
+            producer = log.producer(buffer_bytes="64KiB", max_block_ms="20s")
+            await producer.send(TOPIC, bytes(40_000))
+            await asyncio.sleep(1)
+            assert "disk is full" in caplog.text
+            with pytest.raises(BufferFull, match="no room on the device"):
+                await producer.send(TOPIC, bytes(40_000))
+            with pytest.raises(RequestTimeout, match="no room on the device"):
+                await producer.flush(1)
+            world.cluster.faults.clear()
+            world.cluster.refuse_identity = lambda broker_id: None
+
+    world.run(work())
+    assert caplog.text.count("disk is full") == 1
 
 
 def test_a_delivery_that_waited_for_a_producer_id_says_why_there_was_none(world: SimWorld) -> None:
