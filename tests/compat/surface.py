@@ -1,22 +1,27 @@
-"""What programs and scripts can be written against: names, arguments, settings, errors, commands and flags.
+"""What programs, scripts and dashboards are written against: names, arguments, settings, errors, commands,
+flags and metrics. docs/COMPATIBILITY.md promises that they stay.
 
-::
-
-    ../released/.venv/bin/python tests/compat/surface.py > tests/compat/released/surface.json
-
-writes down that of the release in this environment (see ``make_released.py``), with pickles of it.
+``make surface`` runs this file, which writes down those of the version in pyproject.toml, with pickles of it.
+``test_released_api.py`` compares today's with all that are written down.
 """
 
 from __future__ import annotations
 
+import ast
 import base64
 import importlib
 import inspect
 import json
 import pickle
 import re
+import subprocess
+import sys
+import tomllib
 from collections.abc import Iterator
-from typing import Any
+from enum import EnumType
+from functools import cache
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import typer
 from pydantic import TypeAdapter
@@ -24,9 +29,14 @@ from pydantic.errors import PydanticInvalidForJsonSchema
 
 from raftlog.config import Settings
 from raftlog.errors import RaftlogError
+from raftlog.telemetry import catalogue
 
-MODULES = ("raftlog", "raftlog.aio", "raftlog.config", "raftlog.errors", "raftlog.serde", "raftlog.testing")
-RETURNED = {
+HERE = Path(__file__).parent
+MODULES = tuple(
+    f"raftlog{each}"
+    for each in ("", ".aio", ".config", ".errors", ".schemas", ".serde", ".serve", ".testing")
+)
+FIRST_PATHS = {
     "raftlog.client.log": (
         "BrokerDescription",
         "ClusterDescription",
@@ -38,29 +48,81 @@ RETURNED = {
     "raftlog.data.spans": ("Offsets",),
     "raftlog.data.streaming": ("DatasetStream",),
 }
-"""Classes of what these return."""
+"""Classes that programs for the first build import from elsewhere."""
+RETURNED = "returned "
+"""Begins the name of a class that programs get, and do not import. It may move to another module."""
+OPAQUE = ("Bootstrap", "Connection", "MemberIdentity")
+"""Classes that programs only pass on."""
 
 
 def surface() -> dict[str, Any]:
     """All of it, as JSON has it."""
+    metrics = (*catalogue.BROKER_METRICS, *catalogue.CLUSTER_METRICS)
+    plugin = importlib.import_module("raftlog.testing.pytest_plugin")
     return {
-        "api": {name: described(each) for name, each in api()},
+        "api": {name: described(each) for name, each in by_name().items()},
         "commands": dict(commands(command_line())),
+        "fixtures": {name: {} for name in vars(plugin) if name.startswith("raftlog_")},
+        "metrics": {each.name: {"kind": each.kind.value, "tags": list(each.tags)} for each in metrics},
     }
 
 
 def api() -> Iterator[tuple[str, Any]]:
-    """What there is to import, by name, classes with their members."""
-    for module_name in (*MODULES, *RETURNED):
+    """What there is to import, by name, and what that returns; classes with their members."""
+    named = []
+    for module_name in (*MODULES, *FIRST_PATHS):
         module = importlib.import_module(module_name)
-        listed = RETURNED.get(module_name) or getattr(module, "__all__", None) or own_names(module)
-        for name in listed:
-            each = getattr(module, name)
-            yield f"{module_name}.{name}", each
-            if inspect.isclass(each) and not (issubclass(each, RaftlogError) and each is not RaftlogError):
-                for member in sorted(set(dir(each)) - hidden(each)):
-                    if not member.startswith("_"):
-                        yield f"{module_name}.{name}.{member}", inspect.getattr_static(each, member)
+        listed = FIRST_PATHS.get(module_name) or getattr(module, "__all__", None) or own_names(module)
+        named += [(f"{module_name}.{name}", getattr(module, name)) for name in listed]
+    seen = {each for _, each in named if inspect.isclass(each)}
+    for name, each in named:  # it grows meanwhile
+        yield name, each
+        if inspect.isclass(each) and not (issubclass(each, RaftlogError) and each is not RaftlogError):
+            fields = getattr(each, "__dataclass_fields__", {})
+            members = sorted(one for one in {*dir(each), *fields} - hidden(each) if one[0] != "_")
+            yield from ((f"{name}.{one}", inspect.getattr_static(each, one, None)) for one in members)
+            givers = [each, *(inspect.getattr_static(each, one, None) for one in members)]
+        else:
+            givers = [each]
+        for cls in (cls for giver in givers for cls in returned_by(giver)):
+            if cls not in seen and cls.__name__ not in OPAQUE:
+                seen.add(cls)
+                named.append((RETURNED + "aio." * ("aio" in cls.__module__) + cls.__name__, cls))
+
+
+@cache
+def by_name() -> dict[str, Any]:
+    """The same, to look up."""
+    return dict(api())
+
+
+def returned_by(giver: Any) -> Iterator[type]:
+    """Classes of ours in the annotation of a function's result, or in those of a class's fields."""
+    giver = giver.fget if isinstance(giver, property) else giver
+    if inspect.isclass(giver):
+        texts = [text for name, text in inspect.get_annotations(giver).items() if name[0] != "_"]
+    elif inspect.isfunction(giver):
+        giver = inspect.unwrap(giver)
+        texts = [giver.__annotations__.get("return", "")]
+    else:
+        return
+    for word in re.findall(r"\b[A-Z]\w+", str(texts)):
+        source, name = imports_of(giver.__module__).get(word, (giver.__module__, word))
+        found = getattr(importlib.import_module(source), name, None) if source.startswith("raftlog") else None
+        if inspect.isclass(found) and found.__module__.startswith("raftlog"):
+            yield found
+
+
+@cache
+def imports_of(module: str) -> dict[str, tuple[str, str]]:
+    """Where a module has its names from, also those that it imports for type checkers alone."""
+    tree = ast.parse(inspect.getsource(sys.modules[module]))
+    return {
+        each.asname or each.name: (node.module or "", each.name)
+        for node in ast.walk(tree)
+        if isinstance(node, ast.ImportFrom)
+        for each in node.names
+    }
 
 
 def own_names(module: Any) -> list[str]:
@@ -98,7 +160,7 @@ def arguments(each: Any) -> list[dict[str, Any]]:
     """Name, kind and default of each."""
     try:
         parameters = inspect.signature(each).parameters.values()
-    except (TypeError, ValueError):
+    except (TypeError, ValueError, NameError):  # the last: a struct that names a type for checkers alone
         return []
     return [
         {"name": one.name, "kind": one.kind.name}
@@ -154,8 +216,11 @@ def command_line() -> Any:
 def commands(command: Any, path: str = "raftlog") -> Iterator[tuple[str, Any]]:
     """Each command with its arguments, in order, and its options."""
     found: dict[str, list[Any]] = {"argument": [], "option": []}
+    hints = {} if command.callback is None else get_type_hints(inspect.unwrap(command.callback))
     for each in command.params:
         taken = {"required": each.required, "nargs": each.nargs, "multiple": getattr(each, "multiple", False)}
+        if choices := choices_of(hints.get(each.name)):
+            taken["choices"] = choices
         if each.param_type_name == "option":
             taken |= {"names": sorted([*each.opts, *each.secondary_opts]), "flag": each.is_flag}
             taken |= {"default": None if callable(each.default) else shown(each.default)}
@@ -165,6 +230,15 @@ def commands(command: Any, path: str = "raftlog") -> Iterator[tuple[str, Any]]:
         yield from commands(each, f"{path} {name}")
 
 
+def choices_of(hint: Any) -> list[str]:
+    """The words that an argument of this type takes, if it lists them."""
+    if isinstance(hint, EnumType):
+        return sorted(str(each.value) for each in hint)
+    if get_origin(hint) is Literal:
+        return sorted(map(str, get_args(hint)))
+    return [word for each in get_args(hint) for word in choices_of(each)]
+
+
 def pickles() -> dict[str, str]:
     """What this release sends to other processes."""
     from travellers import travellers
@@ -172,12 +246,25 @@ def pickles() -> dict[str, str]:
     return {name: base64.b64encode(pickle.dumps(each)).decode() for name, each in travellers().items()}
 
 
-if __name__ == "__main__":
-    parts = surface() | {"pickles": pickles()}
+def path_of(version: str) -> Path:
+    """The file of a release."""
+    return HERE / "released" / f"surface-{version}.json"
+
+
+def write_down(version: str) -> None:
+    """Write the file of a version that is not released yet."""
+    tag = subprocess.run(["git", "-C", HERE, "tag", "--list", f"v{version}"], capture_output=True, check=True)
+    if tag.stdout:
+        sys.exit(f"{version} is released, so its file stays as it is: raise the version in pyproject.toml")
     lines = [
         f" {json.dumps(part)}: {{\n"
         + ",\n".join(f"  {json.dumps(name)}: {json.dumps(each)}" for name, each in sorted(found.items()))
         + "\n }"
-        for part, found in parts.items()
+        for part, found in (surface() | {"pickles": pickles()}).items()
     ]
-    print("{\n" + ",\n".join(lines) + "\n}")
+    path_of(version).write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+if __name__ == "__main__":
+    checkout = Path(catalogue.__file__).parents[2]  # with PYTHONPATH, that of an earlier release
+    write_down(tomllib.loads((checkout / "pyproject.toml").read_text())["project"]["version"])

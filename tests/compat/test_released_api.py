@@ -1,31 +1,38 @@
 """Programs and scripts for an earlier release run with today's: nothing that it offered is gone or different.
 
-What is new may come beside it: functions, arguments behind the others, settings, flags.
+What is new may come beside it: functions, arguments behind the others, settings, flags, metrics.
 """
 
 from __future__ import annotations
 
 import base64
+import copy
 import json
 import pickle
 import pickletools
 import subprocess
 import sys
+import warnings
 from pathlib import Path
 from typing import Any
 
 import pytest
 from released import ARCHIVES
-from surface import surface, takes
+from surface import RETURNED, by_name, surface, takes
 from travellers import content, travellers
 
-from raftlog import config
-
-RELEASED = json.loads((ARCHIVES / "surface.json").read_text())
+RELEASES = {
+    path.stem.removeprefix("surface-"): json.loads(path.read_text())
+    for path in sorted(ARCHIVES.glob("surface-*.json"))
+}
+PICKLES = {
+    f"{release} {name}": (name, base64.b64decode(data))
+    for release, written in RELEASES.items()
+    for name, data in written["pickles"].items()
+}
+HANDLES = ("BatchDelivery", "Consumer", "Delivery", "Processing", "Producer", "Queue", "Run", "Table", "Task")
 ONLY_OURS_TO_MAKE = frozenset(
-    f"{module}.{name}"
-    for module in ("raftlog", "raftlog.aio")
-    for name in ("BatchDelivery", "Consumer", "Delivery", "Processing", "Producer", "Transaction")
+    f"{module}.{name}" for module in ("raftlog", "raftlog.aio") for name in (*HANDLES, "Transaction")
 )
 """Classes that programs are given, and never call."""
 
@@ -33,30 +40,49 @@ ONLY_OURS_TO_MAKE = frozenset(
 @pytest.fixture(scope="module")
 def today() -> dict[str, Any]:
     """What there is now."""
-    return surface()
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # of Ray Serve, at its import
+        return surface()
 
 
-def test_every_name_can_be_used_as_before(today: dict[str, Any]) -> None:
-    assert len(RELEASED["api"]) > 200
-    assert broken_names(RELEASED["api"], today["api"]) == []
+@pytest.mark.parametrize("release", RELEASES)
+def test_all_can_be_used_as_before(release: str, today: dict[str, Any]) -> None:
+    assert len(RELEASES[release]["api"]) > 200
+    assert len(RELEASES[release]["commands"]) > 20
+    assert broken(RELEASES[release], today) == []
 
 
-def test_every_command_line_is_taken_as_before(today: dict[str, Any]) -> None:
-    assert len(RELEASED["commands"]) > 20
-    assert broken_commands(RELEASED["commands"], today["commands"]) == []
+@pytest.mark.parametrize(
+    ("path", "problem"),
+    [
+        (("api", "raftlog.Queue.put"), "raftlog.Queue.put is gone"),
+        (("api", "raftlog.serve.Backlog"), "raftlog.serve.Backlog is gone"),
+        (("api", "returned Problem"), "returned Problem is gone"),
+        (("api", "raftlog.start", "arguments", 2), "raftlog.start(data_dir): was"),
+        (("api", "raftlog.config.QueueConfig", "settings", "retries"), "retries is gone"),
+        (("commands", "raftlog status"), "raftlog status is gone"),
+        (("commands", "raftlog consume", "option", 0), "raftlog consume has no such"),
+        (("fixtures", "raftlog_log"), "raftlog_log is gone"),
+        (("metrics", "raftlog_produced_records_total"), "raftlog_produced_records_total is gone"),
+        (("metrics", "raftlog_produced_records_total", "tags", 0), "has lost the tag topic"),
+    ],
+)
+def test_what_is_taken_away_is_seen_and_what_is_added_passes(
+    path: tuple[Any, ...], problem: str, today: dict[str, Any]
+) -> None:
+    less = holder = copy.deepcopy(today)
+    for step in path[:-1]:
+        holder = holder[step]
+    del holder[path[-1]]
+    assert any(problem in each for each in broken(today, less))
+    if "arguments" not in path:  # one that is added amid the others moves them
+        assert broken(less, today) == []
 
 
-@pytest.mark.parametrize("name", RELEASED["pickles"])
-def test_what_that_release_pickles_is_understood(name: str) -> None:
-    found = pickle.loads(base64.b64decode(RELEASED["pickles"][name]))
-    assert content(found) == content(travellers()[name])
-
-
-@pytest.mark.parametrize("name", RELEASED["pickles"])
-def test_what_is_pickled_now_is_understood_by_that_release(name: str) -> None:
-    """It finds each class under the path that is named."""
-    released = paths(base64.b64decode(RELEASED["pickles"][name]))
-    assert paths(pickle.dumps(travellers()[name])) == released != set()
+@pytest.mark.parametrize(("name", "data"), PICKLES.values(), ids=PICKLES)
+def test_that_release_and_this_one_understand_each_others_pickles(name: str, data: bytes) -> None:
+    """That one finds each class under the path that is named."""
+    assert content(pickle.loads(data)) == content(travellers()[name])
+    assert paths(pickle.dumps(travellers()[name])) == paths(data) != set()
 
 
 def paths(data: bytes) -> set[str]:
@@ -81,9 +107,21 @@ for name, each in travellers().items():
     subprocess.run([sys.executable, "-c", program], check=True, cwd=Path(__file__).parents[2])
 
 
+def broken(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
+    """All that went with one surface, and does not with the other."""
+    found = [f"{name} is gone" for part in new for name in old.get(part, {}) if name not in new[part]]
+    found += broken_names(old["api"], new["api"]) + broken_commands(old["commands"], new["commands"])
+    for name, was in old.get("metrics", {}).items():
+        now = new["metrics"].get(name, was)
+        found += [f"{name} has lost the tag {tag}" for tag in was["tags"] if tag not in now["tags"]]
+        if was["kind"] != now["kind"]:
+            found.append(f"{name} was a {was['kind']}")
+    return found
+
+
 def broken_names(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
-    """Names that are gone, and what does not go any more."""
-    found = [f"{name} is gone" for name in old if name not in new]
+    """Uses of names that were right and are not."""
+    found = []
     for name in old.keys() & new.keys():
         was, now = old[name], new[name]
         if was["is"] != now["is"] or was.get("async") != now.get("async"):
@@ -91,7 +129,7 @@ def broken_names(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
         found += [
             f"{name} is no {base} any more" for base in was.get("bases", []) if base not in now["bases"]
         ]
-        if name not in ONLY_OURS_TO_MAKE:
+        if name not in ONLY_OURS_TO_MAKE and not (name.startswith(RETURNED) and was["is"] == "class"):
             found += [f"{name}{problem}" for problem in broken_arguments(was, now)]
         found += [f"{name}: {each}" for each in broken_settings(name, was, now)]
         flags = ("retriable", "abortable", "fatal", "indeterminate")
@@ -127,7 +165,7 @@ def broken_settings(name: str, was: dict[str, Any], now: dict[str, Any]) -> list
             found.append(f"{setting} is gone")
         elif now["settings"][setting]["default"] != each["default"]:
             found.append(f"{setting} has another default")
-        cls = getattr(config, name.rpartition(".")[2])
+        cls = by_name()[name]
         found += [
             f"{setting}={value!r} is refused" for value in each["takes"] if not takes(cls, setting, value)
         ]
@@ -136,21 +174,16 @@ def broken_settings(name: str, was: dict[str, Any], now: dict[str, Any]) -> list
 
 def broken_commands(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     """Command lines that were right and are not."""
-    found = [f"{name} is gone" for name in old if name not in new]
+    found = []
     for name in old.keys() & new.keys():
         was, now = old[name], new[name]
-        if now["argument"][: len(was["argument"])] != was["argument"]:
+        if not all(map(takes_the_same, was["argument"], now["argument"] + [{}] * len(was["argument"]))):
             found.append(f"{name} takes other arguments")
         found += [
             f"{name} needs more" for each in now["argument"][len(was["argument"]) :] if each["required"]
         ]
         for option in was["option"]:
-            same = [
-                each
-                for each in now["option"]
-                if {*option["names"]} <= {*each["names"]} and option | {"names": each["names"]} == each
-            ]
-            if not same:
+            if not any(takes_the_same(option, each) for each in now["option"]):
                 found.append(f"{name} has no such {option}")
         names = {one for option in was["option"] for one in option["names"]}
         found += [
@@ -159,6 +192,17 @@ def broken_commands(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
             if each["required"] and not names & {*each["names"]}
         ]
     return sorted(found)
+
+
+def takes_the_same(was: dict[str, Any], now: dict[str, Any]) -> bool:
+    """Whether an argument or option does. It may have more names and choices, and may have become
+    optional."""
+    return (
+        all(now.get(each) == was.get(each) for each in ("nargs", "multiple", "flag", "default"))
+        and now["required"] <= was["required"]
+        and {*was.get("names", ())} <= {*now.get("names", ())}
+        and ("choices" not in now or {*was.get("choices", ())} <= {*now["choices"]})
+    )
 
 
 @pytest.mark.parametrize(
