@@ -1,0 +1,26 @@
+"""What is deprecated warns, and all of it in one way."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+import raftlog
+from raftlog.deprecation import warn_deprecated
+
+
+def test_the_warning_names_the_line_of_the_user() -> None:
+    inside = {"__name__": "raftlog.client.log", "warn": warn_deprecated}
+    exec("def old(): warn('`old`', since='1.2', instead='`new`')\ndef older(): old()", inside)
+    with pytest.warns(FutureWarning) as caught:
+        inside["older"]()
+    assert str(caught[0].message) == "raftlog: `old` is deprecated since 1.2, and may go in 2.0: use `new`"
+    assert caught[0].filename == __file__
+
+
+def test_there_is_no_other_way() -> None:
+    other = re.compile(r"warn\([^)]*(Deprecation|Future)Warning|@[\w.]*deprecated|deprecated=True")
+    sources = Path(raftlog.__file__).parent.rglob("*.py")
+    assert [path.name for path in sources if other.search(path.read_text())] == ["deprecation.py"]
