@@ -22,8 +22,8 @@ from tests.archive.s3_servers import free_port
 from tests.data.archive_kit import read_archive
 
 ROOT = Path(__file__).parents[2]
-BEFORE = "f9fe226"
-"""The release before this one."""
+BEFORE = {"0.1.0": "a711ed59", "an earlier build": "f9fe226"}
+"""Commits. The release before this one has to be among them."""
 BROKERS = 3
 FOUND = """
 import asyncio, msgspec, sys
@@ -108,15 +108,15 @@ def is_level(log: Log) -> bool:
     )
 
 
-@pytest.fixture(scope="module")
-def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(scope="module", params=BEFORE.values(), ids=BEFORE)
+def before(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The code of that release."""
     folder = tmp_path_factory.mktemp("before")
     packed = subprocess.run(
-        ["git", "-C", ROOT, "archive", BEFORE, "raftlog"], capture_output=True, check=False
+        ["git", "-C", ROOT, "archive", request.param, "raftlog"], capture_output=True, check=False
     )
     if packed.returncode:
-        pytest.skip(f"this clone does not have commit {BEFORE}")
+        pytest.skip(f"this clone does not have commit {request.param}")
     subprocess.run(["tar", "-x", "-C", folder], input=packed.stdout, check=True)
     return folder
 
@@ -150,6 +150,14 @@ def test_it_loses_nothing_and_is_in_the_archive(before: Path, tmp_path: Path) ->
     assert len(acknowledged) > 100
     assert set(acknowledged) <= set(values)
     assert values == sorted(set(values), key=lambda value: int(value.partition("-")[2]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("before", [BEFORE["0.1.0"]], indirect=True)
+def test_a_program_for_that_release_runs_with_both(before: Path) -> None:
+    for code in (before, ROOT):
+        with program(code, str(ROOT / "tests/compat/programs/for_0_1_0.py"), "--without-ray") as running:
+            assert running.communicate()[0] == "all as in 0.1.0\n"
 
 
 def is_saved(log: Log, seconds: float) -> bool:
