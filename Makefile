@@ -5,19 +5,26 @@
 # SEED, MINUTES: of `make world`.
 # INPUTS: how many more `make fuzz` gives each parser.
 # RAY:    `make test RAY=no` leaves out the tests that start a real Ray cluster.
+# JARS:   a folder with Jepsen's jars, where Maven does not reach Clojars. `make test-all JEPSEN=no` leaves Jepsen out.
+# URL:    of the public repository, for the links of `make packages` and `make release`.
+# ROWS:   which ones `make installs` tries, such as "3.11-oldest-wheel 3.14-*".
 
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 RAY    ?= yes
+JEPSEN ?= yes
 SEEDS  ?= 500
 SEED   ?= 1
 MINUTES ?= 15
 BIN    := .venv/bin
 READY  := .venv/.ready
-EXTRAS := data,metrics,serve,kafka,console,archive,tables,schemas,test,lint,docs,examples
+BUT_TABLES := data,metrics,serve,kafka,console,archive,schemas
+EXTRAS := $(BUT_TABLES),tables,test,lint,docs,release,examples
 BENCH  := .venv/.ready-bench
 NATS   := 2.15.3
 CONDA  := $(shell command -v micromamba || command -v mamba || command -v conda)
-LOWEST := .venv/lowest
+LOWEST := .venv/floors
+FLOORS := $(BIN)/uv pip install --quiet --resolution lowest-direct -r pyproject.toml -e .
+STEP   := $(BIN)/python -m tools.release
 # Of the tests' own clusters (tests/ray/ray_nodes.py). Older releases of Ray read it once, when they are imported.
 TOKEN  := $(shell printf 'cd%.0s' $$(seq 32))
 SAY    := @printf '\033[1m== %s\033[0m\n'
@@ -32,7 +39,7 @@ WORKERS := -n $(shell n=$$(($$(nproc) * 3 / 2)); echo $$((n < 8 ? n : 8)))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all lowest fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world format bench bench-full bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all lowest fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world jepsen surface packages installs release format bench bench-full bench-check screenshots constraints clean
 
 help:  ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -68,12 +75,15 @@ test: $(READY)  ## What must pass before a change lands: all checks, all quick t
 	@$(MAKE) --no-print-directory quick
 	@$(MAKE) --no-print-directory on-ray
 
-test-all: $(READY)  ## Everything: `make test`, the slow tests, all tests on Ray, and `make fuzz lowest world simulate`
+test-all: $(READY)  ## Everything: `make test`, the slow tests, all tests on Ray, and `make fuzz lowest world jepsen simulate`
 	@$(MAKE) --no-print-directory static
 	@$(MAKE) --no-print-directory unit
 	@$(MAKE) --no-print-directory fuzz
 	@$(MAKE) --no-print-directory lowest
 	@$(MAKE) --no-print-directory world
+ifeq ($(JEPSEN),yes)
+	@$(MAKE) --no-print-directory jepsen
+endif
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target ray-tests simulate
 
 static: $(READY)  ## Style, types, layers, dependencies, the manual's links, and the Raft core's every branch, side by side
@@ -134,17 +144,23 @@ ifeq ($(RAY),yes)
 	@$(PYTEST) -m ray
 endif
 
+# Two environments, because the extra `tables` needs a newer Ray than the others.
 $(LOWEST)/.ready: pyproject.toml | $(READY)
 	$(SAY) "the lowest versions that pyproject.toml allows"
-	@test -x $(LOWEST)/bin/python || $(BIN)/uv venv --quiet --python $(PYTHON) $(LOWEST)
-	@VIRTUAL_ENV="$(CURDIR)/$(LOWEST)" $(BIN)/uv pip install --quiet --resolution lowest-direct --all-extras -r pyproject.toml -e . 'ray[client]'
+	@$(BIN)/uv venv --quiet --clear --python $(PYTHON) $(LOWEST)/others
+	@$(FLOORS) --python $(LOWEST)/others --extra $(BUT_TABLES),test,examples 'ray[client]'
+	@$(BIN)/uv venv --quiet --clear --python $(PYTHON) $(LOWEST)/tables
+	@$(FLOORS) --python $(LOWEST)/tables --extra $(BUT_TABLES),test,examples,tables
 	@touch $@
 
+lowest: export RAY_AUTH_MODE := token
+lowest: export RAY_AUTH_TOKEN := $(TOKEN)
 lowest: $(LOWEST)/.ready  ## The main paths with the lowest versions that pyproject.toml allows
-	@$(LOWEST)/bin/python tests/compat/floors.py
+	@$(LOWEST)/others/bin/python tests/compat/floors.py $(BUT_TABLES)
+	@$(LOWEST)/tables/bin/python tests/compat/floors.py tables
 	$(SAY) "pytest: the main paths with the lowest versions"
-	@RAY_AUTH_MODE=token RAY_AUTH_TOKEN=$(TOKEN) \
-	  $(LOWEST)/bin/python -m pytest -q -W ignore::DeprecationWarning @tests/compat/main_paths.txt
+	@$(LOWEST)/others/bin/python -m pytest -q -W ignore::DeprecationWarning @tests/compat/main_paths.txt
+	@$(LOWEST)/tables/bin/python -m pytest -q -W ignore::DeprecationWarning tests/data/tables/test_delta.py
 
 simulate: $(READY)  ## 500 simulated clusters under faults (SEEDS=, ARGS=), and every planted bug must be found
 	@$(MAKE) --no-print-directory seeds planted
@@ -164,6 +180,34 @@ published: $(READY)  ## Published failures of other logs, on real brokers with d
 world: $(READY)  ## Everything at once on real brokers, drawn from a seed (SEED=, MINUTES=, ARGS=)
 	$(SAY) "a world of its own: seed $(SEED), $(MINUTES) minutes"
 	@$(BIN)/python -m tests.world --seed $(SEED) --minutes $(MINUTES) $(ARGS)
+
+jepsen: $(READY)  ## Jepsen's clients and checker on Kafka's port: plain, with transactions and TLS, and in a world (Java, Maven; JARS=)
+	$(SAY) "Jepsen"
+	@$(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS))
+	@$(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS)) --transactions --subscribe --tls
+	@$(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS)) --transactions --world --seed $(SEED)
+
+surface: $(READY)  ## Write down the API, commands and metrics of this version, which later ones have to keep
+	@$(BIN)/python tests/compat/surface.py
+
+packages: $(READY)  ## The wheel and the sdist of the last commit, checked, in dist (URL=)
+	$(SAY) "wheel and sdist"
+	@$(STEP) packages --url "$$URL"
+
+installs: packages  ## Install them and the git URL with each Python and the oldest and newest Ray, and run programs (ROWS=)
+	$(SAY) "wheels of all dependencies, for other machines"
+	@$(STEP) platforms
+	$(SAY) "new environments"
+	@set -f; $(STEP) installs $(ROWS)
+
+release: surface  ## All tests, the figures, the packages and a tag; publishes nothing (URL=)
+	@$(STEP) check --url "$$URL"
+	@$(MAKE) --no-print-directory test-all
+	@$(MAKE) --no-print-directory bench-check
+	@$(MAKE) --no-print-directory bench-full
+	@$(STEP) figures
+	@$(MAKE) --no-print-directory installs
+	@$(STEP) tag
 
 format: $(READY)  ## Format the code and fix what ruff can fix
 	$(SAY) "ruff: format and fix"

@@ -53,6 +53,7 @@ nav:
   - docs/GLOSSARY.md
   - docs/PERFORMANCE.md
   - docs/PUBLISHED.md
+  - docs/COMPATIBILITY.md
   - Changelog: CHANGELOG.md
   - Reference:
       - docs/reference/README.md

@@ -12,7 +12,7 @@ NOT_INSTALLED: Final = "0+source"
 
 @cache
 def software_version() -> str:
-    """Return the version of the installed distribution, e.g. "0.1.0"."""
+    """Return the version of the installed distribution, e.g. "1.0.0"."""
     try:
         return importlib.metadata.version("raftlog")
     except importlib.metadata.PackageNotFoundError:

@@ -1,0 +1,112 @@
+"""``make release`` in a scratch repository, without the steps that take hours."""
+
+from __future__ import annotations
+
+import email
+import os
+import re
+import shutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from tools.release.checkout import FOR_DEVELOPERS, ROOT, Refused, project, version
+from tools.release.description import described, repository_of
+
+URL = "https://example.org/owner/raftlog"
+SHORT_STEPS = """#!/bin/sh
+echo "$2" >> ../steps
+case "$2" in
+  "$FAILING") exit 1 ;;
+  bench-full) echo "measured" >> docs/PERFORMANCE.md ;;
+  installs) exec make packages ;;
+esac
+"""
+
+
+@pytest.mark.parametrize("repository", [None, URL])
+def test_a_package_index_gets_no_dead_link(repository: str | None) -> None:
+    readme = (ROOT / "README.md").read_text()
+    text = described(readme, repository, "v1.0.0")
+    links = re.findall(r"\]\(([^)]*)\)", text)
+    assert all(link.startswith("https://") for link in links)
+    assert (f"{URL}/raw/v1.0.0/docs/images/console-records.webp" in links) is bool(repository)
+    assert (f"{URL}/blob/v1.0.0/docs/COMPATIBILITY.md" in links) is bool(repository)
+    assert re.findall("(?s)```.*?```", text) == re.findall("(?s)```.*?```", readme)
+
+
+def test_only_the_page_of_a_repository_is_taken() -> None:
+    assert repository_of(f"{URL}.git") == URL
+    for wrong in ("git@example.org:owner/name", "https://me:secret@example.org/name", 'https://a.org/b"c'):
+        with pytest.raises(Refused):
+            repository_of(wrong)
+
+
+def test_the_lowest_versions_of_all_extras_are_tried() -> None:
+    (listed,) = re.findall(r"(?m)^BUT_TABLES := (.*)$", (ROOT / "Makefile").read_text())
+    assert {*listed.split(","), "tables", *FOR_DEVELOPERS} == set(project()["optional-dependencies"])
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="this is no clone")
+def test_it_ends_with_a_tag_or_with_nothing(tmp_path: Path) -> None:
+    clone, stub, key = tmp_path / "clone", tmp_path / "make", tmp_path / "key"
+    environment = os.environ | {"GIT_CONFIG_GLOBAL": os.devnull, "PYTHONPATH": str(clone)}
+
+    def git(*arguments: str, folder: Path = clone) -> str:
+        return subprocess.check_output(["git", *arguments], cwd=folder, env=environment, text=True)
+
+    def release(*settings: str) -> subprocess.CompletedProcess[str]:
+        (tmp_path / "steps").write_text("")
+        command = [
+            "make",
+            "release",
+            "READY=",
+            f"BIN={Path(sys.executable).parent}",
+            f"MAKE={stub}",
+            *settings,
+        ]
+        return subprocess.run(
+            command, cwd=clone, env=environment, capture_output=True, text=True, check=False
+        )
+
+    for name in git("ls-files", folder=ROOT).splitlines():
+        (clone / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, clone / name, follow_symlinks=False)
+    (clone / "tests/compat/surface.py").write_text("")  # test_released_api.py tests it
+    stub.write_text(SHORT_STEPS)
+    stub.chmod(0o755)
+    git("init", "--quiet")
+    git("config", "user.name", "Somebody")
+    git("config", "user.email", "somebody@example.org")
+    assert "commit these first" in release().stderr
+    git("add", "--all")
+    git("commit", "--quiet", "--message", "All")
+    assert "the repository's page" in release("URL=example.org").stderr
+    assert (tmp_path / "steps").read_text() == ""
+
+    assert release("FAILING=test-all").returncode
+    assert git("tag") == ""
+
+    done = release(f"URL={URL}")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert (tmp_path / "steps").read_text().split() == ["test-all", "bench-check", "bench-full", "installs"]
+    assert "NOT signed" in done.stdout
+    assert git("show", f"v{version()}:docs/PERFORMANCE.md").endswith("measured\n")
+    with zipfile.ZipFile(clone / "dist" / f"raftlog-{version()}-py3-none-any.whl") as wheel:
+        metadata = email.message_from_bytes(wheel.read(f"raftlog-{version()}.dist-info/METADATA"))
+    assert f"Source, {URL}" in metadata.get_all("Project-URL")
+    assert "](docs/" not in metadata.get_payload()
+    assert "already" in release().stderr
+
+    if shutil.which("ssh-keygen") is None:
+        pytest.skip("all but the signature has passed, which needs ssh-keygen")
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
+    git("config", "gpg.format", "ssh")
+    git("config", "user.signingkey", str(key))
+    git("tag", "--delete", f"v{version()}")
+    subprocess.run([sys.executable, "-m", "tools.release", "tag"], cwd=clone, env=environment, check=True)
+    assert "BEGIN SSH SIGNATURE" in git("cat-file", "tag", f"v{version()}")

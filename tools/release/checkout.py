@@ -1,0 +1,52 @@
+"""The repository that is released, and the programs that work on it."""
+
+from __future__ import annotations
+
+import io
+import shlex
+import subprocess
+import sys
+import tarfile
+import tomllib
+from pathlib import Path
+from typing import Any, Final
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+DIST: Final = ROOT / "dist"
+UV: Final = (sys.executable, "-m", "uv", "--quiet")
+FOR_DEVELOPERS: Final = ("test", "lint", "docs", "release", "examples", "bench")
+"""Extras. The others are for users."""
+
+
+class Refused(Exception):
+    """A step has failed, and the message says all about it."""
+
+
+def project() -> dict[str, Any]:
+    """The table of that name in pyproject.toml."""
+    return dict(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"])
+
+
+def version() -> str:
+    return str(project()["version"])
+
+
+def pythons() -> list[str]:
+    """The versions of Python that the package declares."""
+    last_words = (each.rpartition(" :: ")[2] for each in project()["classifiers"])
+    return [each for each in last_words if each.startswith("3.")]
+
+
+def run(*command: str | Path, given: str | None = None, cwd: Path = ROOT) -> str:
+    """Return what a command prints. Raises Refused if it fails."""
+    done = subprocess.run(command, cwd=cwd, input=given, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise Refused(f"`{shlex.join(map(str, command))}` has failed:\n{done.stdout}{done.stderr}")
+    return done.stdout.strip()
+
+
+def export(folder: Path) -> None:
+    """Put the files of the last commit there. Whatever else lies in the checkout gets into no package."""
+    packed = subprocess.run(["git", "archive", "HEAD"], cwd=ROOT, capture_output=True, check=True).stdout
+    with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
+        archive.extractall(folder, filter="data")

@@ -1,0 +1,185 @@
+"""Installs raftlog into new environments as users do, and runs programs there on a Ray of their own.
+
+A row of the matrix is a Python, the oldest or newest Ray with a wheel for it, and a source. It runs the
+README's program, and one that was written for 0.1.0. The last row installs the release before this one, and
+upgrades its cluster by the commands in the changelog.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fnmatch
+import importlib
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from tools.release.checkout import ROOT, UV, Refused, export, project, pythons, run, version
+from tools.release.packages import sdist, wheel
+
+BEFORE: Final = "a711ed59"
+"""The release before this one."""
+_PYTHONS: Final = ROOT / ".venv" / "pythons"
+_RESOLUTIONS: Final = {"oldest": "lowest-direct", "newest": "highest"}
+_PATIENCE_S: Final = 900
+_README_RECORD: Final = """b'customer-7' b'{"amount": 12}'"""
+_OLD_PROGRAM: Final = ROOT / "tests" / "compat" / "programs" / "for_0_1_0.py"
+_ONE_AFTER_ANOTHER: Final = (
+    "import runpy, sys\nfor each in sys.argv[1:]: runpy.run_path(each, None, '__main__')"
+)
+_HEAD: Final = """
+import ray, sys
+print(ray.init("local", include_dashboard=False).address_info["gcs_address"], flush=True)
+sys.stdin.read()
+"""
+
+
+def rows() -> list[str]:
+    sources = ("wheel", "sdist", "git")
+    names = [f"{python}-{ray}-{source}" for python in pythons() for ray in _RESOLUTIONS for source in sources]
+    return [*names, f"{pythons()[0]}-newest-upgrade"]
+
+
+def try_rows(patterns: Sequence[str]) -> None:
+    """Try the rows that match a pattern, or all; each one also if others have failed."""
+    for pattern in patterns:
+        if not fnmatch.filter(rows(), pattern):
+            raise Refused(f"no row matches {pattern!r}; these are {', '.join(rows())}")
+    if not (wheel().exists() and sdist().exists()):
+        raise Refused("there are no packages: `make packages` builds them")
+    failed = []
+    for row in rows():
+        if not patterns or any(fnmatch.fnmatch(row, pattern) for pattern in patterns):
+            began = time.monotonic()
+            try:
+                print(f"{row}: {_try(*row.split('-'))}, {time.monotonic() - began:.0f} s", flush=True)
+            except Refused as error:
+                print(f"{row}: FAILED: {error}", flush=True)
+                failed.append(row)
+    if failed:
+        raise Refused(f"these have failed: {', '.join(failed)}")
+
+
+def _try(python: str, age: str, source: str) -> str:
+    if subprocess.run(["pgrep", "-x", "raylet"], capture_output=True, check=False).returncode == 0:
+        raise Refused("a Ray runs on this machine, and the README's program would write to it")
+    ray = _ray_for(python, age)
+    given = {
+        "wheel": str(wheel()),
+        "sdist": str(sdist()),
+        "git": f"git+{ROOT.as_uri()}@{run('git', 'rev-parse', 'HEAD')}",
+        "upgrade": f"git+{ROOT.as_uri()}@{run('git', 'rev-parse', BEFORE)}" if source == "upgrade" else "",
+    }[source]
+    with tempfile.TemporaryDirectory(prefix="rl-", ignore_cleanup_errors=True) as name:  # short, for sockets
+        user = _User(Path(name), python, given, ray)
+        if source == "upgrade":
+            _upgrade(user)
+        else:
+            user.expect(
+                ["python", "-c", _ONE_AFTER_ANOTHER, "readme.py", _OLD_PROGRAM], _README_RECORD, "0.1.0"
+            )
+        user.expect(["raftlog", "--version"], version())
+    return f"passed with {ray}"
+
+
+def _upgrade(user: _User) -> None:
+    """A program of that release writes before, and one of this release reads afterwards."""
+    steps = re.search(r"(?ms)^### Upgrade.*?^```console\n(.*?)^```", (ROOT / "CHANGELOG.md").read_text())
+    if steps is None:
+        raise Refused("CHANGELOG.md has no commands under '### Upgrade'")
+    export(user.folder / "clone")
+    with user.process(["python", "-c", _HEAD]) as head:
+        assert head.stdout is not None
+        user.environment["RAY_ADDRESS"] = head.stdout.readline().strip()
+        user.expect(["python", "readme.py"], f"0 {_README_RECORD}")
+        for line in re.findall(r"(?m)^\$ (.*)$", steps[1]):
+            user.expect(["sh", "-c", f"cd clone && {line}"])
+        both = (f"0 {_README_RECORD}", f"1 {_README_RECORD}")
+        user.expect(["python", "-c", _ONE_AFTER_ANOTHER, "readme.py", _OLD_PROGRAM], *both, "0.1.0")
+        user.expect(["raftlog", "shutdown"])
+
+
+class _User:
+    """Somebody with an empty home, and a new environment into which raftlog is installed."""
+
+    def __init__(self, folder: Path, python: str, raftlog: str, ray: str) -> None:
+        self.folder = folder
+        programs = folder / "env" / "bin"
+        run(*UV, "venv", "--seed", "--python", _interpreter(python), programs.parent)
+        run(*UV, "pip", "install", "--python", programs / "python", raftlog, ray, cwd=folder)
+        program = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "README.md").read_text())[0]
+        (folder / "readme.py").write_text(program)
+        ours = ("RAY_", "RAFTLOG_", "PYTHON", "XDG_", "VIRTUAL_ENV")
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith(ours)}
+        self.environment |= _ray_for_itself(folder / "home")
+        self.environment |= {"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}", "RAY_TMPDIR": str(folder)}
+
+    @contextlib.contextmanager
+    def process(self, command: Sequence[str | Path]) -> Iterator[subprocess.Popen[str]]:
+        """Run a command. At the end of the block it is killed, with all that it has started."""
+        with (
+            (self.folder / "errors.txt").open("a") as errors,
+            subprocess.Popen(
+                command,
+                cwd=self.folder,
+                env=self.environment,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                text=True,
+                start_new_session=True,
+            ) as process,
+        ):
+            try:
+                yield process
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+
+    def expect(self, command: Sequence[str | Path], *texts: str) -> None:
+        """The command has to succeed, and to print these."""
+        with self.process(command) as process:
+            try:
+                printed = process.communicate(timeout=_PATIENCE_S)[0]
+            except subprocess.TimeoutExpired:
+                printed = f"it has not ended in {_PATIENCE_S} s\n"
+        if process.returncode or not all(text in printed for text in texts):
+            raise Refused(f"{command[-1]}:\n{printed}{(self.folder / 'errors.txt').read_text()}")
+
+
+def _ray_for_itself(home: Path) -> dict[str, str]:
+    """The environment of the tests' Ray, which asks and tells nobody outside this machine."""
+    sys.path.append(str(ROOT / "tests" / "ray"))
+    nodes = importlib.import_module("ray_nodes")
+    return dict(nodes.keep_to_itself(home) | nodes.PATIENT | nodes.SECRET)
+
+
+def _ray_for(python: str, age: str) -> str:
+    """The oldest or newest Ray that raftlog allows and that has a wheel for this Python, as "ray==2.54.0"."""
+    allowed = next(each for each in project()["dependencies"] if re.match(r"ray\b", each))
+    choice = (f"--python-version={python}", f"--resolution={_RESOLUTIONS[age]}", "--only-binary=ray")
+    return run(
+        *UV, "pip", "compile", "-", *choice, "--no-deps", "--no-header", "--no-annotate", given=allowed
+    )
+
+
+def _interpreter(python: str) -> str:
+    """One that the machine has, or else one from conda-forge, which is kept."""
+    kept = _PYTHONS / python / "bin" / "python"
+    if not kept.exists():
+        with contextlib.suppress(Refused):
+            return run(*UV[:-1], "python", "find", "--no-project", "--no-python-downloads", python)
+        conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
+        if conda is None:
+            raise Refused(f"put python{python} into the PATH, or micromamba, which fetches it")
+        channel = ("--override-channels", "--channel=conda-forge")
+        run(conda, "create", "--yes", "--quiet", "--prefix", kept.parents[1], *channel, f"python={python}")
+    return str(kept)

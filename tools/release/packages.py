@@ -1,0 +1,76 @@
+"""Builds the wheel and the sdist of the last commit, and checks them."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import tarfile
+import tempfile
+import zipfile
+from pathlib import Path
+from typing import Final
+
+from tools.release.checkout import DIST, UV, Refused, export, run, version
+from tools.release.description import described
+
+_NOT_SHIPPED: Final = {".gitignore", "actors"}
+"""The second is a symbolic link."""
+
+
+def wheel() -> Path:
+    return DIST / f"raftlog-{version()}-py3-none-any.whl"
+
+
+def sdist() -> Path:
+    return DIST / f"raftlog-{version()}.tar.gz"
+
+
+def build(repository: str | None) -> None:
+    """Write both to ``dist``, if they are right. The wheel is built from the sdist."""
+    for each in (wheel(), sdist()):
+        each.unlink(missing_ok=True)
+    with tempfile.TemporaryDirectory(prefix="raftlog-release-") as name:
+        source, built = Path(name, "source"), Path(name, "built")
+        export(source)
+        _describe(source, repository)
+        run(*UV, "build", "--python", sys.executable, "--out-dir", built, source)
+        made = [built / each.name for each in (wheel(), sdist())]
+        if not all(each.exists() for each in made):
+            raise Refused(f"the last commit does not have the version {version()}: commit it")
+        run(sys.executable, "-m", "twine", "check", "--strict", *made)
+        _check_files(*made)
+        DIST.mkdir(exist_ok=True)
+        for each in made:
+            print(shutil.copy(each, DIST))
+
+
+def _describe(source: Path, repository: str | None) -> None:
+    """Give the packages a description of their own. The README stays as it is, for its tests."""
+    tag = f"v{version()}"
+    (source / "DESCRIPTION.md").write_text(described((source / "README.md").read_text(), repository, tag))
+    settings = source / "pyproject.toml"
+    text = settings.read_text().replace('readme = "README.md"', 'readme = "DESCRIPTION.md"')
+    if repository is not None:
+        text += f"""
+[project.urls]
+Source = "{repository}"
+Documentation = "{repository}/blob/{tag}/README.md#documentation"
+Changelog = "{repository}/blob/{tag}/CHANGELOG.md"
+"""
+    settings.write_text(text)
+
+
+def _check_files(wheel: Path, sdist: Path) -> None:
+    """The sdist has the whole repository, for tests read all parts of it. The wheel has the whole package."""
+    committed = set(run("git", "ls-tree", "-r", "-z", "--name-only", "HEAD").split("\0")) - {
+        "",
+        *_NOT_SHIPPED,
+    }
+    with tarfile.open(sdist) as archive:
+        lacking = committed - {name.partition("/")[2] for name in archive.getnames()}
+    if lacking:
+        raise Refused(f"the sdist lacks {', '.join(sorted(lacking))}: see MANIFEST.in")
+    with zipfile.ZipFile(wheel) as packed:
+        lacking = {name for name in committed if name.startswith("raftlog/")} - set(packed.namelist())
+    if lacking:
+        raise Refused(f"the wheel lacks {', '.join(sorted(lacking))}: see package-data in pyproject.toml")

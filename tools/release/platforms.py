@@ -1,0 +1,25 @@
+"""Shows that all dependencies have wheels for machines on which the tests do not run."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from tools.release.checkout import FOR_DEVELOPERS, UV, project, pythons, run
+
+PLATFORMS: Final = ("x86_64-manylinux_2_28", "aarch64-manylinux_2_28", "aarch64-apple-darwin")
+"""As uv calls them. Ray has had no wheels for Macs with Intel's processors since 2.50."""
+MACOS: Final = "14.0"
+
+
+def resolve() -> None:
+    """For each platform and Python, with all extras for users."""
+    os.environ["MACOSX_DEPLOYMENT_TARGET"] = MACOS
+    extras = [f"--extra={each}" for each in project()["optional-dependencies"] if each not in FOR_DEVELOPERS]
+    resolving = (*UV, "pip", "compile", "pyproject.toml", *extras, "--only-binary=:all:", "--no-header")
+    for platform in PLATFORMS:
+        for python in pythons():
+            found = run(*resolving, f"--python-platform={platform}", f"--python-version={python}")
+            pins = [line for line in found.splitlines() if "==" in line]
+            ray = next(each for each in pins if each.startswith("ray=="))
+            print(f"{platform}, Python {python}: wheels of all {len(pins)} packages, with {ray}", flush=True)
