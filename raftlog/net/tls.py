@@ -16,6 +16,7 @@ import logging
 import os
 import socket
 import ssl
+import tempfile
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -203,11 +204,7 @@ class ServerTls:
 
         authority = Authority(self._secret)
         own = context = _server_context()
-        # Python loads certificates from files alone. This one is in memory, and goes with its descriptor.
-        with os.fdopen(os.memfd_create("certificate"), "wb") as file:
-            file.write(authority.issue((CLUSTER_NAME, *self._names), datetime.now(UTC)))
-            file.flush()
-            own.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        _load_certificate(own, authority.issue((CLUSTER_NAME, *self._names), datetime.now(UTC)))
         if self._files.certificate is not None:
             context = _server_context()
             context.load_cert_chain(self._files.certificate, self._files.key, password=_refuse_password)
@@ -228,6 +225,16 @@ class ServerTls:
         """Who knows the cluster's secret asks for its own certificate."""
         if name == CLUSTER_NAME:
             connection.context = self._own
+
+
+def _load_certificate(context: ssl.SSLContext, pem: bytes) -> None:
+    """Python loads certificates from files alone. On Linux this one is in memory. Elsewhere it is a temporary
+    file, which only this user may read. Both go when they are closed."""
+    in_memory = hasattr(os, "memfd_create")
+    with open(os.memfd_create("certificate"), "wb") if in_memory else tempfile.NamedTemporaryFile() as file:
+        file.write(pem)
+        file.flush()
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}" if in_memory else file.name)
 
 
 def _server_context() -> ssl.SSLContext:

@@ -5,10 +5,16 @@ from __future__ import annotations
 
 import resource
 from contextlib import suppress
+from typing import Final
+
+_OPEN_MAX: Final = 10_240
+"""What macOS grants if it refuses its own, unlimited hard limit (setrlimit(2))."""
 
 
 def raise_limit() -> None:
     """Raise this process's soft limit to the hard limit, which the administrator sets."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):  # some systems report an unlimited hard limit and then refuse it
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for wanted in (hard, max(soft, _OPEN_MAX)):
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            return
