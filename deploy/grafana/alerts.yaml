@@ -1,16 +1,32 @@
 # Alert rules for Prometheus, explained in docs/OPERATIONS.md. Name this file under `rule_files` in Prometheus' configuration.
+# deploy/kuberay/monitoring.yaml has them for Kubernetes: `python -m tools.make_monitoring` copies them there.
 # "critical": something cannot be written, or may not be after one more loss.
 groups:
   - name: raftlog
     rules:
+      - alert: RaftlogDown
+        # One of several clusters is missed for a day. That there is none at all is reported without end.
+        expr: >-
+          (count by (cluster) (count_over_time(ray_raftlog_leaders[1d])) unless count by (cluster) (ray_raftlog_leaders))
+          or on () absent(ray_raftlog_leaders)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No broker of cluster {{ $labels.cluster }} reports"
+          description: >-
+            All brokers are down, or Prometheus does not get their metrics. Run `raftlog health`. If nobody
+            answers, bring back Ray and its nodes, then `raftlog start`. If all is well, look at Prometheus' targets.
       - alert: RaftlogPartitionOffline
-        expr: max by (cluster) (ray_raftlog_offline_partitions) > 0
+        # Without a majority of the brokers the controller sees nothing new, but the remaining brokers do.
+        expr: >-
+          max by (cluster) (ray_raftlog_offline_partitions) > 0
+          or max by (cluster) (ray_raftlog_leaderless_replicas) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "A partition of cluster {{ $labels.cluster }} has no leader"
           description: >-
-            It can be neither written nor read. Bring back the brokers that hold it: `raftlog topics describe`
+            It can be neither written nor read. Bring back the brokers that hold it: `raftlog health`
             names them.
       - alert: RaftlogUnderReplicated
         expr: sum by (cluster) (ray_raftlog_under_replicated_partitions) > 0
@@ -19,8 +35,8 @@ groups:
         annotations:
           summary: "Replicas of cluster {{ $labels.cluster }} are behind or missing"
           description: >-
-            One more loss may stop a partition. `behind` in `raftlog status` names the broker. Add a node if
-            one is gone for good.
+            One more loss may stop a partition. `raftlog status` says which replicas lag, and why. Add a node
+            if one is gone for good.
       - alert: RaftlogBrokerLost
         expr: 'max by (cluster) (ray_raftlog_brokers{state="lost"}) > 0'
         for: 2m
@@ -30,20 +46,26 @@ groups:
           description: >-
             Look at its node, its process (`ray list actors`) and its log file.
       - alert: RaftlogControllerDown
-        expr: max by (cluster) (ray_raftlog_controller_look_seconds) > 60
+        # A metadata actor that is gone exports nothing.
+        expr: >-
+          max by (cluster) (ray_raftlog_controller_look_seconds) > 60
+          or (count by (cluster) (ray_raftlog_leaders) unless count by (cluster) (ray_raftlog_controller_look_seconds))
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The controller of cluster {{ $labels.cluster }} is down"
           description: >-
-            No broker is started and no replica moves; produce and consume continue. Look at the log of the
-            metadata actor, and at the head of the Ray cluster.
+            No broker is started and no replica moves; produce and consume continue. Look at Ray's head node and
+            the log of the metadata actor; `raftlog start` starts the actor if it is gone. If most brokers are
+            away, the controller cannot work: bring those back first.
       - alert: RaftlogStorageFault
-        expr: sum by (cluster, broker) (ray_raftlog_storage_fault) > 0
+        expr: >-
+          sum by (cluster, broker) (ray_raftlog_storage_fault) > 0
+          or max by (cluster, broker) (ray_raftlog_journal_pending_seconds) > 30
         for: 0s
         labels: {severity: critical}
         annotations:
-          summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is full or has failed"
+          summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is full, has failed or hangs"
           description: >-
             The broker takes no writes. Make room, or replace the disk.
       - alert: RaftlogDiskNearlyFull
@@ -61,10 +83,13 @@ groups:
         annotations:
           summary: "Replicas on broker {{ $labels.broker }} of cluster {{ $labels.cluster }} are out of service"
           description: >-
-            They are damaged, lost or halted, and not repaired yet. `fault` in the log says why. A halted one
+            They are damaged, lost or halted, and not repaired yet. `raftlog status` says why. A halted one
             waits for a newer release.
       - alert: RaftlogDataRepaired
-        expr: sum by (cluster, broker) (increase(ray_raftlog_repairs_total[1h])) > 0
+        # What a broker repairs at its start is counted before the first scrape, so that series never increases.
+        expr: >-
+          sum by (cluster, broker) (increase(ray_raftlog_repairs_total[1h]) > 0
+          or (ray_raftlog_repairs_total > 0 unless ray_raftlog_repairs_total offset 1h))
         for: 0s
         labels: {severity: warning}
         annotations:
@@ -89,7 +114,8 @@ groups:
             The disks of a majority or the network are slow, or a broker is short of CPU: compare with
             RaftlogSyncsSlow and RaftlogEventLoopLate.
       - alert: RaftlogEventLoopLate
-        expr: max by (cluster, broker) (ray_raftlog_loop_delay_seconds) > 0.5
+        # A starved broker is on time now and then, which must not end the alert.
+        expr: max by (cluster, broker) (quantile_over_time(0.75, ray_raftlog_loop_delay_seconds[3m])) > 0.5
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -136,6 +162,14 @@ groups:
           description: >-
             Start more members, up to the number of partitions. Choose the number in the rule by what is late
             for you.
+      - alert: RaftlogDeadLetters
+        expr: sum by (cluster, topic) (ray_raftlog_dead_letters) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks or records of {{ $labels.topic }} have failed for good"
+          description: >-
+            `raftlog dead-letters list TOPIC` says why. Mend the cause, then retry or remove them.
       - alert: RaftlogRequestsRefused
         expr: 'sum by (cluster) (rate(ray_raftlog_request_errors_total{error="Busy"}[5m])) > 10'
         for: 10m

@@ -328,7 +328,8 @@ class BrokerHost:
             raise
         if not launch.ephemeral:
             cluster_id = self._broker.identity.cluster_id
-            await asyncio.to_thread(record_data_dir, launch.cluster, cluster_id, launch.data_dir)
+            archive = self._broker.config.archive or self._broker.image.archive
+            await asyncio.to_thread(record_data_dir, launch.cluster, cluster_id, launch.data_dir, archive)
         self._tunnels = Tunnels(self._broker.server.accept)
         self._export_metrics(self._broker, disk)
         gc.collect()

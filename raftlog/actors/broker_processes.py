@@ -87,6 +87,8 @@ class ClusterSpec(msgspec.Struct, frozen=True):
         cut: number of the cut to go on from; None: the newest one.
         moves_archive: the cluster goes on with the archive in ``config``, whichever it had.
         asked_by: random id of this call of ``raftlog.start``.
+        waits_for: in the metadata actor's answer, what its start waits for other than Ray. It is here because
+            an actor of an older release would lack a method for it.
     """
 
     name: str
@@ -103,6 +105,7 @@ class ClusterSpec(msgspec.Struct, frozen=True):
     take_over: bool = False
     cut: int | None = None
     moves_archive: bool = False
+    waits_for: str = ""
 
     def unlike(self, running: ClusterSpec, usual_dir: str) -> dict[str, object]:
         """The settings of a running cluster that differ from explicit settings of this one.
@@ -620,7 +623,7 @@ def _timeout_message(node_id: str, seconds: float = CALL_TIMEOUT_S) -> str:
     return f"its actor was not placed on node {node_id}, or did not answer, within {seconds:g} s"
 
 
-async def cancel(tasks: Iterable[asyncio.Task[None]]) -> None:
+async def cancel(tasks: Iterable[asyncio.Task[object]]) -> None:
     """Cancel tasks, and wait until they have ended."""
     tasks = list(tasks)
     for task in tasks:

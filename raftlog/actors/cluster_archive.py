@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Mapping
 
 import ray
 
-from raftlog.actors.broker_processes import FIRST_CALL_TIMEOUT_S, RayBrokerProcesses, RayNode
+from raftlog.actors.broker_processes import FIRST_CALL_TIMEOUT_S, RayBrokerProcesses, RayNode, cancel
 from raftlog.archive.bucket import Bucket
+from raftlog.archive.cuts import Cut
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
 from raftlog.archive.ownership import check_new, find_cut, leave, take
 from raftlog.broker.bootstrap.archive_claim import ArchiveClaim, Claim
@@ -31,12 +33,15 @@ class ClusterArchive:
     Attributes:
         is_restored: the cluster goes on from its archive.
         warnings: what whoever has started it has to know.
+        waits_for: what the start waits for; empty: nothing.
     """
 
     def __init__(self, processes: RayBrokerProcesses) -> None:
         self.is_restored = False
         self.warnings: list[str] = []
+        self.waits_for = ""
         self._processes = processes
+        self._is_taken_over = asyncio.Event()
         self._claim = Claim()
 
     @property
@@ -65,22 +70,52 @@ class ClusterArchive:
         if bucket is not None:
             if spec.new_id:
                 await check_new(bucket, cluster_id)
-            newest = await find_cut(bucket, cluster_id, has_data=False, take_over=spec.take_over)
+            newest = await self._find_cut(bucket, cluster_id)
+        take_over = spec.take_over or self._is_taken_over.is_set()
         if bucket is None or newest is None:
             if spec.cut is not None:
                 path = "" if bucket is None else bucket.url
                 raise DataNotFound(f"there is no archive with a cut {spec.cut}", path=path, hint="")
             await processes.found(where)
             if bucket is not None:
-                await take(bucket, cluster_id, None, now_ms(), take_over=spec.take_over)
+                await take(bucket, cluster_id, None, now_ms(), take_over=take_over)
             return
         takeover = Takeover(bucket, cluster_id, newest, spec.cut)
         await takeover.prepare()
         await processes.found(where, is_restored=True)
-        cut = await takeover.take(now_ms(), take_over=spec.take_over)
+        cut = await takeover.take(now_ms(), take_over=take_over)
         await processes.restore(where, self._url, cut)
         self.is_restored = True
         self.warnings += cut.missing
+
+    async def _find_cut(self, bucket: Bucket, cluster_id: str) -> Cut | None:
+        if self._processes.spec.take_over:
+            return await find_cut(bucket, cluster_id, has_data=False, take_over=True)
+
+        def tell() -> None:
+            self.waits_for = (
+                f"a sign of life of the cluster that has used the archive {bucket.url}, for two minutes at "
+                "most (if that one is gone for sure, start again with --take-over, which does not wait)"
+            )
+
+        self.waits_for = f"the archive {bucket.url} to be read"
+        finding = asyncio.create_task(
+            find_cut(bucket, cluster_id, has_data=False, take_over=False, waits=tell)
+        )
+        told = asyncio.create_task(self._is_taken_over.wait())
+        try:
+            await asyncio.wait((finding, told), return_when=asyncio.FIRST_COMPLETED)
+            if finding.done():
+                return finding.result()
+        finally:
+            self.waits_for = ""
+            await cancel((finding, told))
+        return await find_cut(bucket, cluster_id, has_data=False, take_over=True)
+
+    def stop_waiting(self, url: str) -> None:
+        """Go on as with ``take_over``, if this is the archive's URL."""
+        if url.rstrip("/") == self._url:
+            self._is_taken_over.set()
 
     async def claim(self, cluster_id: str, log: MetadataLog | None) -> None:
         """The cluster goes on with its disks.

@@ -11,6 +11,7 @@ from __future__ import annotations
 import enum
 import logging
 import os
+import shlex
 import tempfile
 import time
 import zlib
@@ -23,6 +24,7 @@ import msgspec
 from raftlog.environment import Environment, default_state_dir
 from raftlog.errors import DamagedData, DataNotFound
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
+from raftlog.telemetry.visible import shown_address
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -43,6 +45,8 @@ class KnownDataDir(msgspec.Struct, frozen=True):
     used_ms: int
     """When a broker last started there. Later starts on a node have later times, also if its clock was set
     back."""
+    archive: str = ""
+    """URL of the archive that the cluster had then, without a login; empty: none."""
 
 
 class State(enum.Enum):
@@ -69,12 +73,14 @@ def resolve_data_dir(data_dir: str) -> Path:
     return Path(os.path.expandvars(data_dir)).expanduser()
 
 
-def record_data_dir(cluster: str, cluster_id: str, data_dir: str) -> None:
+def record_data_dir(cluster: str, cluster_id: str, data_dir: str, archive: str = "") -> None:
     """Record that a cluster has its data there. If that fails, the broker runs all the same."""
     path = str(resolve_data_dir(data_dir).absolute())
     before_ms = max((each.used_ms for each in _recorded() if each.cluster == cluster), default=0)
     used_ms = max(int(time.time() * 1000), before_ms + 1)
-    place = KnownDataDir(cluster, cluster_id, data_dir, path, _mount_of(Path(path)), used_ms)
+    place = KnownDataDir(
+        cluster, cluster_id, data_dir, path, _mount_of(Path(path)), used_ms, shown_address(archive)
+    )
     folder = _state_folder()
     file = folder / f"{cluster_id}-{zlib.crc32(path.encode()):08x}.json"
     try:
@@ -208,6 +214,12 @@ def directories_of_others(cluster_id: str, known: Collection[Known]) -> list[str
     )
 
 
+def archive_of(cluster_id: str, known: Collection[Known]) -> str:
+    """URL of the archive with which this cluster ran last; empty: none is known."""
+    places = [each.place for each in known if each.place.cluster_id == cluster_id]
+    return max(places, key=lambda place: place.used_ms).archive if places else ""
+
+
 def _not_found(cluster: str, known: Known, others: list[str]) -> DataNotFound:
     place = known.place
     had = f"cluster {cluster!r} has run here before, with its data in {place.path}"
@@ -216,4 +228,9 @@ def _not_found(cluster: str, known: Known, others: list[str]) -> DataNotFound:
         State.UNMOUNTED: f"and the disk that was mounted at {place.mount} is missing: mount it",
     }.get(known.state, "and they are not there any more")
     also = f"; data of another cluster with that name are in {', '.join(others)}" if others else ""
+    if place.archive and known.state is State.GONE:
+        also += (
+            f"; if they are lost, archive={place.archive!r} (--archive {shlex.quote(place.archive)}) goes on "
+            "from its archive"
+        )
     return DataNotFound(f"{had}, {what}{also}", path=place.path)

@@ -15,7 +15,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import ray
-from ray.exceptions import ActorUnavailableError, GetTimeoutError, RayActorError, RayError, RayTaskError
+from ray.exceptions import (
+    ActorUnavailableError,
+    AuthenticationError,
+    GetTimeoutError,
+    RayActorError,
+    RayError,
+    RayTaskError,
+)
 
 from raftlog.actors.metadata import MetadataActor
 from raftlog.actors.options import NAMESPACE, Actor, metadata_name, metadata_options
@@ -23,6 +30,7 @@ from raftlog.actors.origin import Origin
 from raftlog.actors.ray_internals import internal
 from raftlog.actors.waiting import waiting_for
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
+from raftlog.client.admin.readiness import is_of_this_machine
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.config import BrokerConfig
@@ -116,7 +124,9 @@ def start(options: StartOptions) -> Bootstrap:
     )
     actor = MetadataActor.options(**metadata_options(name)).remote(spec)
     try:
-        with waiting_for(f"Ray to start the brokers of cluster {name!r}"):
+        with waiting_for(lambda: _activity(actor) or f"Ray to start the brokers of cluster {name!r}"):
+            if options.take_over and archive is not None and _activity(actor):
+                _call(actor, "take_over", archive, timeout=START_TIMEOUT_S)  # an earlier start may wait
             bootstrap: Bootstrap = _call(actor, "bootstrap", timeout=START_TIMEOUT_S)
             running: ClusterSpec = _call(actor, "spec", timeout=START_TIMEOUT_S)
             origin: Origin = _call(actor, "origin", timeout=START_TIMEOUT_S)
@@ -127,9 +137,11 @@ def start(options: StartOptions) -> Bootstrap:
             raise DataDirLocked(error.message, **error.details | {"hint": hint}) from None
         raise
     except GetTimeoutError:
+        activity = _activity(actor)
+        what = f"waits for {activity}, and" if activity else "was not placed on the head node, or"
         raise RequestTimeout(
-            f"the metadata actor of cluster {name!r} was not placed on the head node, or has not started the "
-            f"cluster, within {START_TIMEOUT_S:g} s; it continues: start again to wait, or shut it down"
+            f"the metadata actor of cluster {name!r} {what} has not started the cluster "
+            f"within {START_TIMEOUT_S:g} s; it continues: start again to wait, or shut it down"
         ) from None
     if running.asked_by != spec.asked_by:
         origin = Origin("adopted", running.data_dir, warnings=origin.warnings * (origin.how == "restored"))
@@ -146,6 +158,14 @@ def start(options: StartOptions) -> Bootstrap:
     if kept:
         logger.warning("cluster %r runs already, with %s: stop and start it to change that", name, kept)
     return bootstrap
+
+
+def _activity(actor: Actor) -> str:
+    """What a metadata actor waits for, other than Ray; empty if it does not say."""
+    try:
+        return str(_call(actor, "spec", timeout=_CALL_TIMEOUT_S).waits_for)
+    except (RayError, NotRunning):
+        return ""
 
 
 def _choose_archive(options: StartOptions, configured: str | None, environment: Environment) -> str | None:
@@ -189,18 +209,21 @@ def _find(name: str, timeout: float) -> Bootstrap:
     deadline = time.monotonic() + timeout
     while True:
         _check_attached()
-        try:
-            actor = ray.get_actor(metadata_name(name), namespace=NAMESPACE)
-        except ValueError:
-            raise NotRunning(f"no raftlog cluster {name!r} on this Ray cluster") from None
+        actor = metadata_actor(name)
         left = deadline - time.monotonic()
         try:
             bootstrap: Bootstrap = _call(actor, "bootstrap", timeout=max(min(left, _CALL_TIMEOUT_S), _POLL_S))
             return bootstrap
         except (RayActorError, GetTimeoutError) as error:
             if left <= 0:
+                is_slow = isinstance(error, GetTimeoutError)
                 raise NotRunning(
-                    f"the metadata actor of cluster {name!r} does not answer within {timeout:g} s ({error})"
+                    f"the metadata actor of cluster {name!r} does not answer within {timeout:g} s"
+                    + ("" if is_slow else f" ({_reason(error)})"),
+                    hint="it exists, and is slow or still starts the cluster: try again, or look at its log "
+                    "on Ray's head node"
+                    if is_slow
+                    else "Ray restarts it: try again, or look at Ray's head node",
                 ) from error
             time.sleep(_POLL_S)  # Ray may be restarting it
 
@@ -218,10 +241,7 @@ def stop(name: str = "default", force: bool = False, ignore: tuple[str, ...] = (
         ClusterInUse: clients are connected.
     """
     attach_ray()
-    try:
-        actor = ray.get_actor(metadata_name(name), namespace=NAMESPACE)
-    except ValueError:
-        raise NotRunning(f"no raftlog cluster {name!r} on this Ray cluster") from None
+    actor = metadata_actor(name)
     with waiting_for(f"the brokers of cluster {name!r} to stop"):
         _call(actor, "stop", force, ignore, timeout=_STOP_TIMEOUT_S)
         ray.kill(actor)
@@ -295,7 +315,7 @@ def metadata_actor(name: str) -> Actor:
     try:
         return ray.get_actor(metadata_name(name), namespace=NAMESPACE)
     except ValueError:
-        raise NotRunning(f"no raftlog cluster {name!r} on this Ray cluster") from None
+        raise NotRunning(f"no raftlog cluster {name!r} on this Ray cluster", is_absent=True) from None
 
 
 def _check_attached() -> None:
@@ -438,20 +458,10 @@ def _check_recorded() -> str | None:
     if len(here) == 1:
         return next(iter(here))
     if recorded and _HOST_AND_PORT.fullmatch(recorded):
-        was_here = not here and _is_of_this_machine(recorded)
+        was_here = not here and is_of_this_machine(recorded)
         who = f"{recorded}, the address of the last one on this machine"
         _wait_until_it_listens(recorded, who, 0.0 if was_here else _HEAD_TIMEOUT_S)
     return recorded
-
-
-def _is_of_this_machine(address: str) -> bool:
-    host = address.rpartition(":")[0].strip("[]")
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    try:
-        socket.create_server((host, 0), family=family).close()
-    except OSError:
-        return False
-    return True
 
 
 def _attach(**settings: Any) -> None:
@@ -462,17 +472,22 @@ def _attach(**settings: Any) -> None:
     try:
         with waiting_for("an answer of Ray" + (f" at RAY_ADDRESS={named}" if named else "")):
             ray.init(address="auto", **settings)
-    except ConnectionError as error:
+    except (ConnectionError, AuthenticationError) as error:  # the second is the first from Ray 2.61 on
         if not found:
             raise NoRay("no Ray cluster runs here") from error
         where = f"RAY_ADDRESS={named}" if named else found
+        if isinstance(error, AuthenticationError):
+            raise NoRay(
+                f"the Ray cluster at {where} does not get a token that it knows: {_reason(error.message)}",
+                hint="set RAY_AUTH_MODE=token, and copy the head's ~/.ray/auth_token or set RAY_AUTH_TOKEN",
+            ) from error
         raise NoRay(
             f"the Ray cluster at {where} does not answer, or does not know this process's token: "
             f"{_reason(error)}"
         ) from error
 
 
-def _reason(error: BaseException) -> str:
+def _reason(error: BaseException | str) -> str:
     """The last line of an error, because Ray Client puts the traceback of its server before it."""
     return next((line.strip() for line in reversed(str(error).splitlines()) if line.strip()), repr(error))
 

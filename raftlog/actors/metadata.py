@@ -34,6 +34,9 @@ class MetadataHost:
     async def bootstrap(self) -> Bootstrap:
         return await self._host.bootstrap()
 
+    async def take_over(self, archive: str) -> None:
+        await self._host.take_over(archive)
+
     async def spec(self) -> ClusterSpec:
         return await self._host.spec()
 

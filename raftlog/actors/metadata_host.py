@@ -29,7 +29,7 @@ from raftlog.actors.broker_processes import (
 )
 from raftlog.actors.cluster_archive import ClusterArchive, now_ms
 from raftlog.actors.cluster_plan import ClusterPlan, MajorityLost, plan_cluster
-from raftlog.actors.data_dirs import Known, check_named, choose_data_dir, directories_of_others
+from raftlog.actors.data_dirs import Known, archive_of, check_named, choose_data_dir, directories_of_others
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
 from raftlog.actors.options import metadata_name, probe_options
@@ -57,6 +57,7 @@ from raftlog.errors import (
 )
 from raftlog.net.network import real_runtime
 from raftlog.telemetry.logs import log_event
+from raftlog.telemetry.visible import shell_command
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -83,6 +84,7 @@ class ClusterHost:
         self._data_nodes: dict[int, RayNode] = {}
         """Broker id -> the node that had its data when the cluster was started."""
         self._founding = False
+        self._archive = ClusterArchive(self._processes)
         self._origin = Origin("", spec.data_dir)
         self._controller: Controller | None = None
         self._stopping = asyncio.Lock()
@@ -128,9 +130,13 @@ class ClusterHost:
         uses_tls = self._client is not None and self._client.connections.uses_tls
         return Bootstrap(plan.cluster_name, plan.cluster_id, plan.secret, addresses, uses_tls=uses_tls)
 
+    async def take_over(self, archive: str) -> None:
+        """A later start says that no other cluster uses this archive: do not wait to be sure."""
+        self._archive.stop_waiting(archive)
+
     async def spec(self) -> ClusterSpec:
-        """The arguments with which the cluster was started."""
-        return self._processes.spec
+        """The arguments with which the cluster was started, and what that waits for."""
+        return msgspec.structs.replace(self._processes.spec, waits_for=self._archive.waits_for)
 
     async def origin(self) -> Origin:
         """How the cluster was started, once it runs."""
@@ -270,7 +276,7 @@ class ClusterHost:
         running = await self._adopt_running()
         nodes = alive_nodes()
         known: list[Known] = []
-        archive = ClusterArchive(processes)
+        archive = self._archive = ClusterArchive(processes)
         if running:  # running brokers know the cluster; the controller probes the nodes for others
             processes.plan = next(launch.plan for launch, _ in running.values())
             self._data_nodes = {
@@ -284,7 +290,7 @@ class ClusterHost:
             try:
                 plan = await self._plan(nodes, probes)
             except MajorityLost as lost:
-                await self._leave_old_data(lost, nodes)
+                await self._leave_old_data(lost, nodes, known)
                 plan = await self._plan(nodes, await self._probe_data_dirs(nodes))
             processes.plan, self._data_nodes, self._founding, _ = plan
             for broker_id, node in self._data_nodes.items():
@@ -408,7 +414,9 @@ class ClusterHost:
             )
         return running
 
-    async def _leave_old_data(self, lost: MajorityLost, nodes: dict[str, RayNode]) -> None:
+    async def _leave_old_data(
+        self, lost: MajorityLost, nodes: dict[str, RayNode], known: list[Known]
+    ) -> None:
         """A minority of the disks is left. If the user says so, and there is an archive, the cluster goes on
         from that, and what is on the disks is set aside.
 
@@ -417,6 +425,12 @@ class ClusterHost:
         """
         bucket = self._find_archive()
         cut = None if bucket is None else await newest_readable_cut(bucket, lost.cluster_id)
+        if bucket is None and (url := archive_of(lost.cluster_id, known)):
+            name = self._processes.spec.name
+            restore = shell_command(
+                "raftlog archive restore", archive=url, cluster=None if name == "default" else name
+            )
+            raise DataDirError(f"{lost.message}; {restore} goes on from its archive instead") from None
         if bucket is None or cut is None or not cut.tails:
             raise DataDirError(lost.message) from None
         if not self._processes.spec.take_over:
@@ -429,7 +443,7 @@ class ClusterHost:
 
     def _find_archive(self) -> Bucket | None:
         """The cluster's folder in the archive with which it is being started."""
-        return ClusterArchive(self._processes).named
+        return self._archive.named
 
     async def _probe_data_dirs(self, nodes: dict[str, RayNode]) -> list[NodeProbe]:
         """The data that the nodes have in the directory that was named, or else in the cluster's previous

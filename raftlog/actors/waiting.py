@@ -22,14 +22,18 @@ tell: Callable[[str], None] = _log
 
 
 @contextmanager
-def waiting_for(what: str) -> Iterator[None]:
-    """If the block takes longer than FIRST_S, say that it waits for this; then now and then for how long."""
+def waiting_for(what: str | Callable[[], str]) -> Iterator[None]:
+    """If the block takes longer than FIRST_S, say that it waits for this; then now and then for how long.
+    ``what`` may be a function that knows it at that moment."""
     ended = threading.Event()
 
     def watch() -> None:
         waited = FIRST_S
         while not ended.wait(FIRST_S if waited == FIRST_S else _NEXT_S):
-            tell(f"waiting for {what}" + (f": {waited:.0f} s so far" if waited > FIRST_S else ""))
+            text = what if isinstance(what, str) else what()
+            if ended.is_set():
+                return
+            tell(f"waiting for {text}" + (f": {waited:.0f} s so far" if waited > FIRST_S else ""))
             waited += _NEXT_S
 
     threading.Thread(target=watch, name="raftlog-waiting", daemon=True).start()

@@ -17,7 +17,7 @@ create its next one: so it notices that it was taken over.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from secrets import token_bytes, token_hex
 from typing import Final
 
@@ -46,7 +46,14 @@ _LOOK_AGAIN_S: Final = 5.0
 _SAVES_MAX: Final = 5
 
 
-async def find_cut(bucket: Bucket, cluster_id: str, *, has_data: bool, take_over: bool) -> Cut | None:
+async def find_cut(
+    bucket: Bucket,
+    cluster_id: str,
+    *,
+    has_data: bool,
+    take_over: bool,
+    waits: Callable[[], None] = lambda: None,
+) -> Cut | None:
     """The cut from which a cluster goes on that is about to start; None: it begins with its disks. To find
     out that no other cluster makes cuts any more may take a minute or two.
 
@@ -55,6 +62,7 @@ async def find_cut(bucket: Bucket, cluster_id: str, *, has_data: bool, take_over
         cluster_id: of the cluster on the disks, or of the new one.
         has_data: there is data on the disks.
         take_over: the user says that no other cluster uses the archive any more.
+        waits: called when it begins to wait for further cuts.
 
     Raises:
         ArchiveTaken: another cluster has gone on from there, and not the one on these disks.
@@ -78,6 +86,7 @@ async def find_cut(bucket: Bucket, cluster_id: str, *, has_data: bool, take_over
             hint="take_over=True (--take-over) goes on from what it had by then",
         )
     if cut.kind != CLEAN_STOP and cut.cluster_id != cluster_id and not take_over:
+        waits()
         cut = await _wait_for_end(bucket, cut)
     if not cut.tails and cut.missing:
         raise DamagedData(f"{bucket.url}: {cut.missing[-1]}", path=bucket.url, position=0)

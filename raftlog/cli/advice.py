@@ -21,7 +21,8 @@ _ADVICE: Final[dict[type[RaftlogError], str]] = {
     errors.NotRunning: "start one with `raftlog start`",
     errors.ClusterInUse: "close them, or use --force",
     errors.AlreadyRunning: "`raftlog shutdown` stops it; --cluster gives the new one another name",
-    errors.DataNotFound: "--data-dir names the present directory; --new starts an empty cluster",
+    errors.DataNotFound: "--data-dir names the present directory; --archive goes on from an archive; --new "
+    "starts an empty cluster",
     errors.ArchiveInUse: "--take-over goes on with these disks all the same",
     errors.ArchiveTaken: "--take-over goes on with these disks all the same",
     errors.DataNotNew: "name another directory with --data-dir, or move this data away",
@@ -38,7 +39,7 @@ _WORDS: Final = (
         "name the user with --user, and set RAFTLOG_PASSWORD or RAFTLOG_TOKEN",
     ),
     (re.compile(r"\b\w+=True \((--[\w-]+)\)"), r"\1"),  # \b: a long word is tried once, not from each letter
-    (re.compile(r"\bmove_archive=\S+ \((--move-archive \S+)\)"), r"\1"),
+    (re.compile(r"\b(?:move_)?archive=\S+ \((--(?:move-)?archive \S+)\)"), r"\1"),
     (re.compile(r"log\.create_topic takes (\w+)="), r"`raftlog topics create` takes --\1"),
     (re.compile(r"(--\w+)_(\w+)"), r"\1-\2"),
 )

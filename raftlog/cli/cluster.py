@@ -18,6 +18,7 @@ from raftlog.cli.topics import parse_settings
 from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
+    from raftlog.client.admin.descriptions import ClusterDescription
     from raftlog.client.admin.health import Problem
     from raftlog.client.log import Log
 
@@ -152,8 +153,19 @@ def start(
 
         for problem in certificates(described):
             say(f"careful: {problem}")
+        if is_open_to_others(described) and log.describe_security().settings.login != "required":
+            say(
+                "careful: whoever reaches the port for Kafka clients may read, write and delete everything: "
+                "`raftlog users add` and `raftlog security --login required` end that"
+            )
     finally:
         log.close()
+
+
+def is_open_to_others(described: ClusterDescription) -> bool:
+    """Whether other machines may reach a port for Kafka clients."""
+    hosts = {str((each.settings or {}).get("kafka_host", "localhost")) for each in described.brokers}
+    return any(host not in ("localhost", "::1") and not host.startswith("127.") for host in hosts)
 
 
 def directory_of(named: Path) -> str:

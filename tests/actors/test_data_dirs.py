@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,6 +22,7 @@ from raftlog.actors.data_dirs import (
     recorded_data_dirs,
 )
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
+from raftlog.cli.advice import for_shell
 from raftlog.errors import DataNotFound
 from raftlog.storage.identity import find_identity
 from raftlog.storage.real_disk import RealDisk
@@ -94,6 +96,15 @@ def test_the_last_place_is_the_last_also_when_the_clock_was_set_back(
     for name in ("b", "c"):
         run_on(node / name)
         assert chosen() == str(node / name)
+
+
+def test_data_that_are_gone_lead_to_the_archive(node: Path) -> None:
+    record_data_dir("c", run_on(node / "a"), str(node / "a"), "s3://key:secret@bucket/folder")
+    shutil.rmtree(node / "a")
+    with pytest.raises(DataNotFound) as caught:
+        chosen()
+    assert re.search(r"if they are lost, --archive \S*bucket/folder'? goes on", for_shell(caught.value))
+    assert "secret" not in str(caught.value)
 
 
 def test_data_that_have_moved_are_asked_for_and_found_again(node: Path) -> None:

@@ -23,7 +23,8 @@ import raftlog
 from raftlog.actors import launch, waiting
 from raftlog.actors.metadata import MetadataActor
 from raftlog.cli import session
-from raftlog.errors import DataDirLocked, NoRay
+from raftlog.cli.advice import for_shell
+from raftlog.errors import DataDirLocked, NoRay, NotRunning
 
 
 @pytest.fixture
@@ -158,7 +159,7 @@ def test_the_ray_that_ran_last_was_on_another_machine(
 ) -> None:
     """It may be restarting, and it is said that this is waited for."""
     monkeypatch.setattr(waiting, "FIRST_S", 0.001)
-    monkeypatch.setattr(launch, "_is_of_this_machine", lambda _: False)
+    monkeypatch.setattr(launch, "is_of_this_machine", lambda _: False)
     (tmp_path / "ray").mkdir()
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
@@ -245,3 +246,27 @@ def test_a_server_of_grpc_is_taken_for_ray() -> None:
             launch._wait_until_it_listens(f"127.0.0.1:{port}", "here", 0.0)
         finally:
             server.stop(None).wait()
+
+
+def test_a_missing_token_is_no_bug(told: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Below Ray 2.61 its AuthenticationError is no ConnectionError."""
+
+    class OlderError(ray.exceptions.RayError):
+        message = "Token authentication is enabled but no authentication token was found"
+
+    monkeypatch.setenv("RAY_ADDRESS", "ray://127.0.0.1:1")
+    monkeypatch.setattr(launch, "AuthenticationError", OlderError)
+    monkeypatch.setattr(ray, "init", MagicMock(side_effect=OlderError()))
+    with pytest.raises(NoRay, match=r"no authentication token was found .*auth_token"):
+        launch.attach_ray()
+
+
+def test_a_slow_metadata_actor_is_not_taken_for_a_missing_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(ray, "get_actor", MagicMock())
+    monkeypatch.setattr(launch, "_call", MagicMock(side_effect=ray.exceptions.GetTimeoutError("not ready")))
+    with pytest.raises(NotRunning) as caught:
+        launch.find("c", timeout=0)
+    assert "is slow" in for_shell(caught.value)
+    assert "raftlog start" not in for_shell(caught.value)
+    assert not caught.value.details.get("is_absent")

@@ -5,10 +5,16 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import MagicMock
 
+import pytest
+from typer.testing import CliRunner
 from waiting import until_passes
 
+from raftlog.cli.main import app
+from raftlog.cli.session import Session
 from raftlog.client.log import Log
+from raftlog.errors import NoRay, NotRunning
 from raftlog.testing.local_cluster import LocalCluster
 
 Run = Callable[..., Any]
@@ -32,6 +38,7 @@ def test_how_it_is_in_a_line_and_an_exit_code(run: Run, cluster: LocalCluster) -
         assert late.exit_code == 4
         assert late.stdout.startswith("group readers is 2 records behind")
         assert run("health", "--lag", "1", "--probe").exit_code == 0
+        assert run("health", "--lag", "1", "--ready").stdout == "ready\n"
         found = json.loads(run("health", "--lag", "1", "--json").stdout)
         assert (found["state"], found["problems"][0]["kind"]) == ("attention", "lag")
 
@@ -48,6 +55,8 @@ def test_without_a_majority_it_fails_and_says_who_is_missing(run: Run, cluster: 
             result = run("health", "--probe")
             assert result.exit_code == 3
             assert "brokers 1, 2" in result.stdout
+            unready = run("health", "--ready")
+            assert (unready.exit_code, unready.stdout) == (4, "not ready: broker 1 does not answer\n")
             assert "start their nodes, then `raftlog start`" in result.stdout
             first, second, *_ = run("status").stdout.splitlines()
             assert "cannot be written" in first
@@ -58,3 +67,12 @@ def test_without_a_majority_it_fails_and_says_who_is_missing(run: Run, cluster: 
     finally:
         for broker in (1, 2):
             cluster.restart_broker(broker)
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [(NotRunning("no cluster", is_absent=True), 0), (NotRunning("it is silent"), 1), (NoRay("no head"), 1)],
+)
+def test_a_machine_is_ready_before_the_first_start_but_not_when_nobody_answers(error, code) -> None:
+    session = Session(MagicMock(side_effect=error), start=None, shutdown=None, plan=None)
+    assert CliRunner().invoke(app, ["health", "--ready"], obj=session).exit_code == code

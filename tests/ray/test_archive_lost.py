@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from waiting import PATIENCE_S, until
 
 import raftlog
+from raftlog.actors import launch, waiting
+from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import ArchiveTaken, DataDirError
 
 
@@ -41,3 +44,29 @@ def test_a_minority_of_the_disks_is_set_aside(ray_session: None, tmp_path: Path)
 
     with pytest.raises(ArchiveTaken, match="not the cluster on these disks"):
         raftlog.start("lost", **{**options, "data_dir": str(tmp_path / "copy")})
+
+
+def test_after_the_loss_of_all_disks_a_start_says_what_it_waits_for(
+    ray_session: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archive, data_dir = tmp_path / "archive", tmp_path / "data"
+    options = {"brokers": 1, "data_dir": str(data_dir), "archive": archive.as_uri()}
+    with raftlog.start("all-lost", **options) as log, log.producer() as producer:
+        log.create_topic("orders", config={"flush": "archive"})
+        producer.send("orders", b"kept").result(PATIENCE_S)
+    raftlog.shutdown("all-lost", force=True)
+    shutil.rmtree(data_dir)
+    told: list[str] = []
+    monkeypatch.setattr(waiting, "tell", told.append)
+    monkeypatch.setattr(waiting, "FIRST_S", 0.5)
+    monkeypatch.setattr(waiting, "_NEXT_S", 0.5)
+    with ThreadPoolExecutor() as pool:
+        patient = pool.submit(launch.start, StartOptions(name="all-lost", **options))
+        until("it names the way out", lambda: patient.done() or any("--take-over" in each for each in told))
+        with raftlog.start("all-lost", **options, take_over=True) as log, log.consumer("orders") as consumer:
+            assert [record.value for record in consumer.records(until="end")] == [b"kept"]
+        patient.result()
+    assert any(
+        f"a sign of life of the cluster that has used the archive {archive.as_uri()}" in each for each in told
+    )
+    raftlog.shutdown("all-lost", force=True)

@@ -27,6 +27,8 @@ from raftlog.telemetry.catalogue import Sample
 from raftlog.telemetry.counters import Latency
 from raftlog.telemetry.process_memory import resident_bytes
 
+_DISK_TIMEOUT_S: Final = 1.0
+"""A disk that hangs must not hold up the metrics, which are needed most then."""
 _ROLES: Final = ("broker", "client", "controller")
 _TASK_STATES: Final = ("waiting", "running", "delayed")
 
@@ -47,6 +49,7 @@ class BrokerSampler:
         self._group_lag = GroupLag(broker, broker.replicas)
         self._dead: Counter[str] = Counter()
         self._free_bytes: int | None = None
+        self._measuring: asyncio.Task[None] | None = None
         self._committed: dict[int, int] = {}
         """Replica id -> commit index at the last sample, of replicas that led."""
         self._leaderless: set[int] = set()
@@ -56,6 +59,11 @@ class BrokerSampler:
         """Update what takes I/O: the lag of consumer groups, dead letters, and the free space of the disk."""
         await self._group_lag.refresh()
         await self._count_dead_letters()
+        if self._measuring is None or self._measuring.done():
+            self._measuring = self._broker.spawn(self._measure_disk())
+            await asyncio.wait([self._measuring], timeout=_DISK_TIMEOUT_S)
+
+    async def _measure_disk(self) -> None:
         try:
             self._free_bytes = await self._broker.free_bytes()
         except (RaftlogError, OSError):

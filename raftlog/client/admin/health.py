@@ -157,7 +157,7 @@ def _missing_brokers(
         leaderless, count = _count_partitions(cluster, topics, lambda each: each.leader is None)
         stuck = [leaderless] if count else []
         stuck += ["the metadata"] if problems[0].kind == "metadata" else []
-        do = f"start {_their(lost)}, then `raftlog start`, {RECOVER}" if lost else problems[0].do
+        do = f"start {_their(lost)}, then `raftlog start`, {_if_lost(cluster)}" if lost else problems[0].do
         return f"{cause}{' and '.join(stuck)} cannot be written: {do}"
     behind, count = _count_partitions(cluster, topics, lambda each: bool(each.lagging))
     return f"{cause}{behind} {_are(count)} under-replicated: {problems[0].do}"
@@ -445,7 +445,10 @@ def _lost(cluster: ClusterDescription) -> Iterator[Problem]:
 
 
 def _lost_brokers(cluster: ClusterDescription) -> list[int]:
-    return [broker.id for broker in cluster.brokers if broker.state == "lost"]
+    """Nobody misses a broker that was drained before it was stopped. Who does not see the metadata does not
+    see all replicas either."""
+    lost = [broker for broker in cluster.brokers if broker.state == "lost"]
+    return [broker.id for broker in lost if broker.replicas or cluster.metadata is None]
 
 
 def _drains(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> Iterator[Problem]:
@@ -563,7 +566,14 @@ def _bring_back(cluster: ClusterDescription, holders: Sequence[int]) -> str:
     away = [each for each in holders if each not in known or known[each].state == "lost"]
     if not away:
         return "wait some seconds for an election; if there is none, look at the brokers' logs"
-    return f"bring back {_brokers(away)} (start {_their(away)}, then `raftlog start`), {RECOVER}"
+    return f"bring back {_brokers(away)} (start {_their(away)}, then `raftlog start`), {_if_lost(cluster)}"
+
+
+def _if_lost(cluster: ClusterDescription) -> str:
+    if unsaved_s(cluster) is None or (cluster.metadata is not None and cluster.metadata.leader is not None):
+        return RECOVER
+    restore = shell_command("raftlog archive restore", cluster=_named(cluster.name))
+    return f"{RECOVER}; {restore} shows what the archive has"
 
 
 def _silent(ids: Sequence[int]) -> str:

@@ -232,6 +232,15 @@ def test_what_waits_is_seen_while_it_waits() -> None:
         assert watched.value(c.JOURNAL_BYTES) == watched.value(c.REQUEST_BYTES) == 0
 
 
+def test_a_disk_that_hangs_does_not_hold_up_the_metrics() -> None:
+    with World(1) as world:
+        watched, connection = Watched(world, 0), world.dial(0)
+        stall(world, 0, 20)
+        writing = world.produce(connection, batch(b"a"))
+        assert watched.values(c.JOURNAL_AGE, refresh=True)[()] > 0.5
+        world.answer(writing)
+
+
 def test_transactions_are_counted_by_their_coordinator() -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)

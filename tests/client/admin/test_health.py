@@ -107,6 +107,27 @@ def test_replicas_of_a_lost_broker() -> None:
     assert str(health).startswith("broker 1 does not answer, so 2 partitions are under-replicated: ")
 
 
+def test_a_drained_broker_that_was_stopped_is_not_missed() -> None:
+    assert judge(cluster(b2={"state": "lost", "replicas": 0}), []).state == "well"
+
+
+def test_without_a_majority_the_archive_is_named() -> None:
+    lost = {"state": "lost"}
+    without, kept = (
+        cluster(partition(leader=None), b0=b0, b1=lost, b2=lost) for b0 in ({}, {"unsaved_s": 5})
+    )
+    assert "`raftlog archive restore`" in str(judge(kept, []))
+    assert "archive" not in str(judge(without, []))
+
+
+def test_internal_partitions_are_counted_apart() -> None:
+    behind = topic(partition(lagging=(2,)), partition(1, lagging=(2,)))
+    described = msgspec.structs.replace(
+        cluster(b2={"state": "lost"}), internal=[topic(partition(lagging=(2,)))]
+    )
+    assert "2 partitions (and 1 internal one) are under-replicated" in str(judge(described, [behind]))
+
+
 def test_an_election_is_waited_for() -> None:
     assert "wait some seconds" in str(judge(cluster(), [topic(partition(leader=None))]))
 

@@ -10,11 +10,13 @@ from rich.console import Console
 
 from raftlog.cli.status import replicas_table
 from raftlog.client.admin.health import CONTROLLER_SILENT_MAX_S, judge
+from raftlog.client.admin.readiness import why_not_ready
 from raftlog.client.admin.replicas import describe_replicas
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.net.rpc import BrokerStatusRequest
 from raftlog.net.rpc_cluster import ReportRequest
+from simulator.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 
 
@@ -147,3 +149,25 @@ def test_health_notices_a_controller_that_has_stopped_asking(world):
     assert "`raftlog start --cluster sim` starts the actor" in found.summary
     world.call(world.dial(1, "controller"), ReportRequest())
     assert judge(*survey(world)).state == "well"
+
+
+def not_ready(world):
+    """The brokers whose machines would fail a readiness probe; "new" is a machine without a broker."""
+    seen = survey(world)
+    names = {**{each: broker_name(each) for each in range(3)}, "new": "elsewhere"}
+    return {each for each, name in names.items() if why_not_ready(*seen, lambda at, name=name: name in at)}
+
+
+def test_only_the_machine_on_which_others_cannot_rely_is_not_ready(world):
+    follower = follower_of(world)
+    assert not_ready(world) == set()
+    world.isolate(follower)
+    write(world, 1)
+    wait(world, 3)
+    assert not_ready(world) == {follower}
+    world.cluster.network.heal()
+    world.cluster.kill_broker(follower)
+    assert not_ready(world) == {follower, "new"}
+    world.restart_all()
+    wait(world, 10)
+    assert not_ready(world) == set()

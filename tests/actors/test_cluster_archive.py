@@ -1,0 +1,34 @@
+"""A start without disks that waits for the cluster before, and a later start that ends the wait."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+from raftlog.actors import cluster_archive
+from raftlog.actors.cluster_archive import ClusterArchive
+
+
+def test_take_over_ends_the_wait_for_that_archive_only(tmp_path, monkeypatch):
+    waiting = asyncio.Event()
+
+    async def find_cut(bucket, cluster_id, *, has_data, take_over, waits=None):
+        if not take_over:
+            waits()
+            waiting.set()
+            await asyncio.Event().wait()
+        return "the cut"
+
+    async def start():
+        spec = SimpleNamespace(name="c", take_over=False, config={"archive": tmp_path.as_uri()})
+        archive = ClusterArchive(SimpleNamespace(spec=spec))
+        finding = asyncio.create_task(archive._find_cut(archive.named, "id"))
+        await waiting.wait()
+        assert "--take-over" in archive.waits_for
+        archive.stop_waiting("s3://another")
+        assert not archive._is_taken_over.is_set()
+        archive.stop_waiting(f"{tmp_path.as_uri()}/")
+        assert (await finding, archive.waits_for) == ("the cut", "")
+
+    monkeypatch.setattr(cluster_archive, "find_cut", find_cut)
+    asyncio.run(start())

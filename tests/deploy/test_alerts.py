@@ -1,0 +1,261 @@
+"""Each alert is caused in a simulated cluster, and has to fire when docs/OPERATIONS.md says. Prometheus'
+own ``promtool`` evaluates the rules."""
+
+from __future__ import annotations
+
+import itertools
+import re
+import shutil
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import yaml
+
+from raftlog.errors import RaftlogError
+from raftlog.net.connection import RpcConnection
+from raftlog.net.handshake import LocalIdentity
+from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.security.credentials import Credentials
+from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES
+from simulator.sim_cluster import PORT, broker_name
+from tests.broker.broker_kit import RAW, TOPIC, batch
+from tests.deploy.alert_kit import SCRAPE_S, ScrapedWorld
+
+ROOT = Path(__file__).parents[2]
+ALERTS = ROOT / "deploy/grafana/alerts.yaml"
+ROWS = re.findall(r"^\| .* \| `(Raftlog\w+)` \| (\d+) \|", (ROOT / "docs/OPERATIONS.md").read_text(), re.M)
+MINUTES = {alert: int(minutes) for alert, minutes in ROWS}
+ARCHIVE = {"archive": "sim://bucket/folder"}
+CAUSES = {}
+
+
+def causes(alert, brokers=1, quiet_minutes=1, **options):
+    """The function brings the cause about, and may return what has to be repeated before each scrape."""
+
+    def note(function):
+        CAUSES[function.__name__] = alert, function, brokers, quiet_minutes, options
+        return function
+
+    return note
+
+
+def write(world, count=1, size=1):
+    for _ in range(count):
+        world.written(world.connection(world.leader()), batch(bytes(size)))
+
+
+def send(world, encoded, count):
+    """Without waiting for the answers."""
+    for _ in range(count):
+        task = world.produce(world.connection(0), encoded)
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
+
+
+def follower(world):
+    return min(world.cluster.brokers.keys() - {world.leader(), world.metadata_leader()})
+
+
+@causes("RaftlogDown")
+def kill_everything(world):
+    world.controllers.kill_controllers()
+    world.cluster.kill_broker(0)
+
+
+@causes("RaftlogControllerDown")
+def kill_the_controller(world):
+    world.controllers.kill_controllers()
+
+
+@causes("RaftlogPartitionOffline", brokers=3)
+def kill_a_majority(world):
+    world.cluster.kill_broker(0)
+    world.cluster.kill_broker(1)
+
+
+@causes("RaftlogBrokerLost", brokers=3)
+def kill_a_broker(world):
+    world.cluster.kill_broker(0)
+
+
+@causes("RaftlogUnderReplicated", brokers=3)
+def cut_a_follower_off(world):
+    world.isolate(follower(world))
+    write(world)
+
+
+@causes("RaftlogStorageFault")
+def fill_the_disk(world):
+    disk = world.cluster.disks[0]
+    disk.capacity = disk.used_bytes
+    send(world, batch(bytes(100_000)), 30)
+
+
+@causes("RaftlogStorageFault")
+def let_the_disk_hang(world):
+    world.loop.call_soon(world.cluster.disks[0].stall, 3600)
+    send(world, batch(b"x"), 1)
+
+
+@causes("RaftlogDiskNearlyFull")
+def leave_little_room(world):
+    world.cluster.disks[0].capacity = 5 * 10**9
+
+
+@causes("RaftlogReplicasOutOfService")
+def halt_a_replica(world):
+    with world.loop.node(broker_name(0)):
+        world.loop.call_soon(world.replica(0).halt, "cannot apply an entry", AssertionError())
+
+
+@causes("RaftlogDataRepaired", brokers=3)
+def flip_a_bit(world):
+    write(world, 40, 4000)
+    world.pass_time(1)
+    world.flush_all()
+    victim = follower(world)
+    path = world.replica(victim).log.segments[0].path
+    world.cluster.kill_broker(victim)
+    disk = world.cluster.disks[victim]
+    disk.flip(path, SEGMENT_HEADER_BYTES + 10_000)
+    for index in [each for each in disk.paths() if each.endswith(".idx")]:
+        del disk._nodes[index]  # so that the start reads every frame
+    world.restart_all()
+    world.export_broker(victim)
+
+
+@causes("RaftlogSyncsSlow")
+def slow_the_disk(world):
+    disk = world.cluster.disks[0]
+    disk.latency, disk.immediate = 0.2, False
+    return lambda: write(world)
+
+
+@causes("RaftlogProduceSlow")
+def slow_the_commits(world):
+    disk = world.cluster.disks[0]
+    disk.latency, disk.immediate = 0.7, False
+    return lambda: write(world)
+
+
+def pause(world, broker_id, seconds):
+    world.loop.pause(broker_name(broker_id))
+    world.loop.run_for(seconds)
+    world.loop.resume(broker_name(broker_id))
+
+
+@causes("RaftlogEventLoopLate")
+def starve_a_broker(world):
+    def starve():
+        for _ in range(7):
+            pause(world, 0, 1.8)
+            world.loop.run_for(0.2)
+
+    return starve
+
+
+@causes("RaftlogLeadersMove", brokers=3, partitions=12)
+def pause_brokers_in_turn(world):
+    turns = itertools.cycle(range(3))
+    return lambda: pause(world, next(turns), 3)
+
+
+@causes("RaftlogArchiveBehind", **ARCHIVE)
+def take_the_store_away(world):
+    world.cluster.store.is_away = True
+    write(world)
+
+
+@causes("RaftlogArchiveLoses", quiet_minutes=2, **ARCHIVE)
+def remove_objects(world):
+    write(world, 100, 4000)
+    objects = world.cluster.store.objects
+    world.until(lambda: len(world.replica(0).machine.volumes) > 0)
+    for name in [each for each in objects if each.endswith(".vol")]:
+        del objects[name]
+
+
+@causes("RaftlogGroupBehind")
+def leave_a_group_behind(world):
+    world.commit(0)
+    many = batch(*[b""] * 50_001)
+    for _ in range(20):
+        world.written(world.connection(0), many)
+
+
+@causes("RaftlogDeadLetters")
+def write_a_dead_letter(world):
+    world.create(f"{TOPIC}.dead")
+    letters = ProducePartition(world.topic_id_of(f"{TOPIC}.dead"), 0)
+    world.call(world.connection(0), ProduceRequest([letters]), (batch(b"x"),))
+
+
+@causes("RaftlogRequestsRefused", uncommitted_bytes_max=1 << 20)
+def overload_a_stalled_disk(world):
+    world.loop.call_soon(world.cluster.disks[0].stall, 3600)
+    send(world, batch(bytes(100_000)), 10)
+    send(world, batch(bytes(1000)), 100)
+    return lambda: send(world, batch(bytes(1000)), 20 * SCRAPE_S)
+
+
+@causes("RaftlogTransactionsLeftOpen", quiet_minutes=11)
+def leave_transactions_open(world):
+    for name in map(str, range(101)):
+        world.enlist(world.init(name, timeout_ms=600_000), name=name)
+
+
+@causes("RaftlogFailedLogins")
+def guess_passwords(world):
+    local = LocalIdentity("", "client", -1, RAW, 0)
+
+    async def guess():
+        runtime, wrong = world.cluster.runtime(RAW, RAW), Credentials("ann", "guess")
+        with suppress(RaftlogError):
+            await RpcConnection.open(runtime, broker_name(0), PORT, local, b"", credentials=wrong)
+
+    def go_on():
+        for _ in range(2 * SCRAPE_S):
+            world.loop.run_as(RAW, guess())
+            world.loop.run_for(0.45)
+
+    return go_on
+
+
+def test_the_manual_has_every_alert_and_each_has_a_cause():
+    (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
+    assert (
+        {rule["alert"] for rule in group["rules"]} == MINUTES.keys() == {each[0] for each in CAUSES.values()}
+    )
+
+
+def firing(scrapes, expected, selector=""):
+    """A test of promtool: whether such an alert fires after so many scrapes."""
+    return {
+        "expr": f'count(ALERTS{{alertstate="firing"{selector}}}) > bool 0',
+        "eval_time": f"{(scrapes - 1) * SCRAPE_S}s",
+        "exp_samples": [{"labels": "{}", "value": 1}] if expected else [],
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool comes with Prometheus")
+@pytest.mark.parametrize("name", CAUSES)
+def test_it_fires_in_the_minute_that_the_manual_says(name, tmp_path):
+    alert, cause, brokers, quiet_minutes, options = CAUSES[name]
+    with ScrapedWorld(brokers, **options) as world:
+        world.watch(quiet_minutes)
+        before = len(world.scrapes)
+        world.watch(MINUTES[alert], cause(world))
+        after, named = len(world.scrapes), f',alertname="{alert}"'
+        checks = [
+            firing(before, False),
+            firing(after - 60 // SCRAPE_S, False, named),
+            firing(after, True, named),
+        ]
+        test = {"interval": f"{SCRAPE_S}s", "input_series": world.input_series(), "promql_expr_test": checks}
+    file = tmp_path / "test.yaml"
+    whole = {"rule_files": [str(ALERTS)], "evaluation_interval": f"{SCRAPE_S}s", "tests": [test]}
+    file.write_text(yaml.safe_dump(whole))
+    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
