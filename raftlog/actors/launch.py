@@ -45,6 +45,7 @@ from raftlog.errors import (
     RequestTimeout,
 )
 from raftlog.kafka import check_installed
+from raftlog.raylets import check_sockets
 
 if TYPE_CHECKING:
     from raftlog.actors.broker_processes import ClusterSpec
@@ -465,6 +466,7 @@ def _check_recorded() -> str | None:
 
 
 def _attach(**settings: Any) -> None:
+    check_sockets()
     named = os.environ.get("RAY_ADDRESS")
     found = named or _check_recorded()
     if named and _HOST_AND_PORT.fullmatch(named):

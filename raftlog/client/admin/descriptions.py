@@ -1,6 +1,8 @@
 """What ``describe_topic``, ``describe_group`` and ``describe_cluster`` return, made from the brokers'
 answers."""
 
+# ruff: noqa: RUF012  (these are structs, and msgspec copies an empty default for each instance)
+
 from __future__ import annotations
 
 from collections import Counter
@@ -10,6 +12,7 @@ from typing import Any
 import msgspec
 
 from raftlog.client.admin.replicas import ReplicaDescription, describe_replicas
+from raftlog.client.admin.shown import Description
 from raftlog.client.cluster.leaderless import METADATA
 from raftlog.net.rpc import BrokerRow, BrokerStatusResponse, GroupOffset, GroupRow, ReplicaRow, TopicRow
 from raftlog.record.gap import GAP_OFFSETS, offsets_between
@@ -18,7 +21,7 @@ from raftlog.record.types import TopicPartition
 LEADER = "leader"
 
 
-class PartitionDescription(msgspec.Struct, frozen=True):
+class PartitionDescription(Description, frozen=True):
     """One partition of a topic. Offsets and term are the leader's. Without a leader, they are those of the
     replica with the most committed records."""
 
@@ -52,7 +55,7 @@ class PartitionDescription(msgspec.Struct, frozen=True):
     """How each of ``replicas`` is, how far behind, and why; after them those that join or leave and lag."""
 
 
-class TopicDescription(msgspec.Struct, frozen=True):
+class TopicDescription(Description, frozen=True):
     """One topic."""
 
     name: str
@@ -62,7 +65,7 @@ class TopicDescription(msgspec.Struct, frozen=True):
     partitions: list[PartitionDescription]
 
 
-class BrokerDescription(msgspec.Struct, frozen=True):
+class BrokerDescription(Description, frozen=True):
     """One broker."""
 
     id: int
@@ -115,7 +118,7 @@ class BrokerDescription(msgspec.Struct, frozen=True):
     the user may not describe the cluster's configs."""
 
 
-class MemberDescription(msgspec.Struct, frozen=True):
+class MemberDescription(Description, frozen=True):
     """One member of a group."""
 
     member_id: str
@@ -131,7 +134,7 @@ class MemberDescription(msgspec.Struct, frozen=True):
     """The partitions that are assigned to it now."""
 
 
-class GroupOffsetDescription(msgspec.Struct, frozen=True):
+class GroupOffsetDescription(Description, frozen=True):
     """A partition of a topic that a group reads, or has read."""
 
     topic: str
@@ -148,7 +151,7 @@ class GroupOffsetDescription(msgspec.Struct, frozen=True):
     """The member to which the partition is assigned now."""
 
 
-class GroupDescription(msgspec.Struct, frozen=True):
+class GroupDescription(Description, frozen=True):
     """One consumer group."""
 
     name: str
@@ -189,7 +192,7 @@ class Reader(msgspec.Struct, frozen=True):
     """As :attr:`GroupDescription.doubt`."""
 
 
-class ClusterDescription(msgspec.Struct, frozen=True):
+class ClusterDescription(Description, frozen=True):
     """A cluster."""
 
     name: str

@@ -13,8 +13,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final, Literal, TypeAlias
 
-import msgspec
-
 from raftlog.client.admin.descriptions import (
     ClusterDescription,
     GroupDescription,
@@ -23,6 +21,7 @@ from raftlog.client.admin.descriptions import (
 )
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import QueueAdmin, QueueDescription
+from raftlog.client.admin.shown import Description
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.leaderless import CAUSE, RECOVER, consent, lost_power
 from raftlog.client.cluster.process_client import Connects
@@ -51,7 +50,7 @@ _GROUPS_AT_ONCE: Final = 16
 Severity: TypeAlias = Literal["failing", "attention"]
 
 
-class Problem(msgspec.Struct, frozen=True):
+class Problem(Description, frozen=True):
     """One thing that is wrong."""
 
     kind: str
@@ -68,7 +67,7 @@ class Problem(msgspec.Struct, frozen=True):
         return f"{self.what}: {self.do}"
 
 
-class Health(msgspec.Struct, frozen=True):
+class Health(Description, frozen=True):
     """Whether a cluster is well."""
 
     problems: list[Problem]

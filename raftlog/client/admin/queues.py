@@ -7,9 +7,8 @@ import asyncio
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, ClassVar, Final, Literal
 
-import msgspec
-
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
+from raftlog.client.admin.shown import Description
 from raftlog.client.cluster.cluster_client import REQUEST_TIMEOUT_S
 from raftlog.errors import ConfigError, RaftlogError, UnknownQueue
 from raftlog.net.rpc_cluster import OFFSET_END
@@ -29,7 +28,7 @@ WORKERS: Final = "workers"
 """The group of a queue, unless somebody names another one."""
 
 
-class QueuePartitionDescription(msgspec.Struct, frozen=True):
+class QueuePartitionDescription(Description, frozen=True):
     """A queue in one partition."""
 
     partition: int
@@ -43,7 +42,7 @@ class QueuePartitionDescription(msgspec.Struct, frozen=True):
     failed: int
 
 
-class QueueDescription(msgspec.Struct, frozen=True):
+class QueueDescription(Description, frozen=True):
     """A queue of tasks."""
 
     topic: str

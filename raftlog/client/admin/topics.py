@@ -108,9 +108,7 @@ class TopicMethods(ClusterMethods):
         factor = check_replication_factor(replication_factor)
         if isinstance(partitions, bool) or not isinstance(partitions, int) or partitions < 1:
             raise ConfigError(f"partitions={partitions!r} is not an integer from 1")
-        from raftlog.config import TopicConfig  # here, because it imports pydantic
-
-        settings = TopicConfig.model_validate(config).model_dump(exclude_unset=True)
+        settings = _checked(name, config).model_dump(exclude_unset=True)
         request = CreateTopicRequest(validate_topic_name(name), partitions, factor, settings, exist_ok)
         deadline = asyncio.get_running_loop().time() + timeout
         doubts = Doubts()
@@ -285,7 +283,8 @@ class TopicMethods(ClusterMethods):
             await self._cluster.metadata([name], timeout=timeout)
             count = len(topic.partitions) + more_partitions  # the total, so that a retry adds none
         request = AlterTopicRequest(validate_topic_name(name), count, factor, allow_key_reorder)
-        answer, _ = await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
+        async with self._cluster.suggesting_topic(name):
+            answer, _ = await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
         if more_partitions is not None:
             await self._grown(name, answer.partitions, timeout)
         return answer.partitions
@@ -322,9 +321,10 @@ class TopicMethods(ClusterMethods):
             raise ConfigError(f"config={config!r} is not a mapping that names the settings to change")
         changes: dict[str, Any] = dict.fromkeys(TopicConfig.names_of(map(str, config)))
         given = {name: value for name, value in config.items() if value is not None}
-        changes |= TopicConfig.model_validate(given).model_dump(exclude_unset=True)
+        changes |= _checked(name, given).model_dump(exclude_unset=True)
         request = ConfigureTopicRequest(validate_topic_name(name), changes)
-        answer, _ = await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
+        async with self._cluster.suggesting_topic(name):
+            answer, _ = await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
         cache = self._cluster.cache
         cache.version = max(cache.version, answer.version)  # so that no older settings are shown from now on
         return answer.config
@@ -510,6 +510,16 @@ class Admin(TopicMethods, OfCluster):
     async def survey(self, timeout: float) -> tuple[ClusterDescription, list[TopicDescription]]:
         """Describe the cluster and all of its topics, from the answers of all brokers."""
         return await self._survey(timeout)
+
+
+def _checked(topic: str, config: Mapping[str, Any] | TopicConfig | None) -> TopicConfig:
+    """A topic's settings. A warning is logged if one looks like a slip."""
+    from raftlog.config import TopicConfig  # here, because it imports pydantic
+
+    checked = TopicConfig.model_validate(config)
+    if checked.doubt is not None:
+        log.warning("topic %r: %s", topic, checked.doubt)
+    return checked
 
 
 def check_replication_factor(given: int | str) -> int:
