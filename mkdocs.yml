@@ -28,7 +28,7 @@ extra_javascript: [tools/site_files/questions.js]
 plugins:
   - search:
       separator: '[\s\-,:;!?=\[\]()"`/]+|\.(?!\d)'
-      fields: {title: {boost: 4}}
+      fields: {title: {boost: 15}}
       pipeline: [stemmer, stopWordFilter, trimmer]
 
 markdown_extensions:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import sys
 from collections import Counter
@@ -65,11 +66,30 @@ def test_an_example_is_found_on_whichever_page():
         manual.example("none")
 
 
-@pytest.mark.slow
-def test_the_site_loads_nothing_from_other_hosts(tmp_path):
-    command = [sys.executable, "-m", "mkdocs", "build", "--quiet", "--site-dir", str(tmp_path)]
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("site")
+    command = [sys.executable, "-m", "mkdocs", "build", "--site-dir", str(folder)]
     subprocess.run(command, cwd=manual.ROOT, check=True)
-    files = [*tmp_path.rglob("*.html"), *tmp_path.rglob("*.css")]
+    return folder
+
+
+@pytest.mark.slow
+def test_the_site_loads_nothing_from_other_hosts(site):
+    files = [*site.rglob("*.html"), *site.rglob("*.css")]
     assert len(files) > len(manual.pages())
     assert [found for each in files for found in FOREIGN.findall(manual.read(each))] == []
     assert FOREIGN.search('<link rel="stylesheet" href="https://fonts.example.org/css">')
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("node") is None, reason="node is not installed")
+def test_the_search_takes_names_questions_and_beginnings(site):
+    questions = {
+        "What do I do about NotRunning?": "docs/reference/errors.html#notrunning",
+        "retention_ms": "docs/reference/settings.html#retention_ms",
+        "UnstableOff": "docs/reference/errors.html#unstableoffsets",
+    }
+    command = ["node", str(manual.ROOT / "tests/manual/ask_search.js"), str(site), *questions]
+    hits = subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines()
+    assert [line.partition(" ")[0] for line in hits] == list(questions.values())

@@ -74,7 +74,10 @@ def _section(name: str, command: Any) -> Iterator[str]:
 
 
 def _table(parameters: list[Any]) -> str:
-    rows = ([f"`{_typed(each)}`", " ".join(filter(None, _explain(each)))] for each in parameters)
+    rows = (
+        ["`" + "`, `".join(_typed(each).split(", ")) + "`", " ".join(filter(None, _explain(each)))]
+        for each in parameters
+    )
     return table(["argument or option", "meaning"], rows)
 
 
