@@ -202,7 +202,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
     @explains(ProducerSettings)
     def producer(self, **settings: Unpack[ProducerSettings]) -> Producer:
         """As :meth:`raftlog.Log.producer`; use it in an ``async with``."""
-        producer = Producer(self._connected(), ProducerConfig(**settings))
+        producer = Producer(self._connected(), ProducerConfig.model_validate(settings))
         self._on_loop().producers[producer] = None
         return producer
 
@@ -218,7 +218,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
     @explains(QueueSettings)
     def queue(self, topic: str, **settings: Unpack[QueueSettings[ReadT]]) -> Queue[ReadT]:
         """As :meth:`raftlog.Log.queue`, but an unknown topic is reported only at the first use."""
-        queue = Queue(self._connected(), validate_topic_name(topic), QueueConfig(**settings))
+        queue = Queue(self._connected(), validate_topic_name(topic), QueueConfig.model_validate(settings))
         self._on_loop().handles.append(queue)
         return queue
 

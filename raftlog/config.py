@@ -347,7 +347,9 @@ class TopicConfig(Settings):
 
     @property
     def doubt(self) -> str | None:
-        """What looks like a slip that would remove records far too early; None: nothing does."""
+        """What looks like a slip, by which records would go far too early or never; None: nothing does."""
+        if self.cleanup_policy == "compact" and (self.retention_ms or self.retention_bytes):
+            return "retention has no effect with cleanup_policy='compact', but with 'compact,delete'"
         ms = self.retention_ms or 0
         is_odd = ms % 1000 or (ms % 86_400 == 0 and ms % 60_000)  # 3600 and 604800, or the seconds of 5 days
         if is_odd and ms < DAY_MS and self.has_retention:

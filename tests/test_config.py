@@ -457,3 +457,4 @@ def test_a_retention_in_seconds_or_days_is_doubted() -> None:
     assert all(doubts.values())
     assert "only 10m4s800ms" in doubts[604_800]
     assert not any(TopicConfig(retention_ms=each).doubt for each in (None, 0, 5000, "1h", "7d", 86_400_001))
+    assert "no effect" in TopicConfig(retention_ms="1d", cleanup_policy="compact").doubt

@@ -25,7 +25,7 @@ from raftlog.client.cluster.handle import FirstError, process_client_id
 from raftlog.client.cluster.io_thread import io_thread
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.cluster.transports import network_for, transport_of
-from raftlog.client.consumer.offsets import check_timeout
+from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.log import Log
 from raftlog.environment import Environment, Transport
 from raftlog.errors import ConfigError, NotRunning
@@ -34,6 +34,8 @@ from raftlog.net.network import real_runtime
 from raftlog.net.tls import CLUSTER_NAME, trust
 from raftlog.security.credentials import Credentials, check_credentials
 from raftlog.telemetry.visible import shown_address
+
+logger = logging.getLogger("raftlog.client")
 
 _LOOK_S: Final = 2.0
 _lock = threading.Lock()
@@ -50,8 +52,7 @@ now."""
 
 def start(options: StartOptions) -> Log:
     """See :func:`raftlog.start`."""
-    if options.tls not in (None, "auto"):
-        raise ConfigError(f"tls={options.tls!r}: there is only 'auto'")
+    _check_options(options)
     _check_environment("start", options.name)
     from raftlog.actors import launch
 
@@ -60,6 +61,24 @@ def start(options: StartOptions) -> Log:
     if options.tls is not None:
         log.alter_security({"tls": "required"})
     return log
+
+
+def _check_options(options: StartOptions) -> None:
+    """Refuse what is wrong before Ray is started, and warn of what has another effect than it seems to."""
+    if options.tls not in (None, "auto"):
+        raise ConfigError(f"tls={options.tls!r}: there is only 'auto'")
+    name: object = options.name
+    if not isinstance(name, str):
+        raise ConfigError(f"name={name!r}: the first argument is the cluster's name, which is a text")
+    if options.brokers:
+        check_count(options.brokers, "brokers")
+    check_count(options.brokers_per_node, "brokers_per_node")
+    if "/" in name:
+        logger.warning(
+            "%r is taken as the cluster's name, and not as data_dir or archive", shown_address(name)
+        )
+    if options.ephemeral and options.data_dir and Path(options.data_dir) != Environment.read().data_dir:
+        logger.warning("an ephemeral cluster keeps nothing in %s: its data goes with it", options.data_dir)
 
 
 def _check_environment(call: str, name: str) -> None:
@@ -77,7 +96,7 @@ def _check_environment(call: str, name: str) -> None:
             hint="raftlog.connect() uses that cluster; unset the variable for one that is here",
         )
     if name == "default" != environment.cluster:
-        logging.getLogger("raftlog.client").warning(
+        logger.warning(
             "%s() works on cluster 'default', and not on %r, which RAFTLOG_CLUSTER names for connect()",
             call,
             environment.cluster,
@@ -152,8 +171,6 @@ def find_as_user(
     if servers is None and environment.servers:
         servers = environment.servers
         warn_of_unused_name(name, environment)
-    if servers is None and isinstance(name, str) and re.search(r":\d+$", name):
-        raise ConfigError(f"{shown_address(name)!r} is no cluster's name: addresses are given as servers=")
     if user is None and password is None and token is None:
         token = environment.token
     if token is None:
@@ -187,7 +204,7 @@ def find_as_user(
 def warn_of_unused_name(name: str | None, environment: Environment) -> None:
     """Whoever names a cluster may have forgotten that RAFTLOG_SERVERS decides."""
     if environment.servers and name not in (None, "default", environment.cluster):
-        logging.getLogger("raftlog.client").warning(
+        logger.warning(
             "cluster %r is not looked for: RAFTLOG_SERVERS names the one at %s",
             name,
             shown_address(environment.servers),
@@ -252,7 +269,13 @@ def find(name: str, timeout: float, transport: Transport | None = None) -> Boots
         transport = Environment.read().transport
     elif transport not in get_args(Transport):
         raise ConfigError(f"transport={transport!r} is none of {', '.join(get_args(Transport))}")
-    return msgspec.structs.replace(launch.find(name, timeout), transport=transport)
+    try:
+        return msgspec.structs.replace(launch.find(name, timeout), transport=transport)
+    except NotRunning as error:
+        if not re.search(r":\d+$", str(name)):
+            raise
+        hint = "the first argument is a cluster's name; addresses are given as servers= (--servers)"
+        raise type(error)(error.message, **error.details | {"hint": hint}) from error
 
 
 def shutdown(name: str = "default", force: bool = False) -> None:

@@ -131,7 +131,7 @@ class Log(BlockingMethods):
         from raftlog.client.sync.producer import Producer
         from raftlog.config import ProducerConfig
 
-        config = ProducerConfig(**settings)
+        config = ProducerConfig.model_validate(settings)
         client = self._connected()
         producer = Producer(self, client, config)
         client.handles.add(producer)
@@ -255,7 +255,7 @@ class Log(BlockingMethods):
         """
         from raftlog.config import QueueConfig
 
-        return self._queue(topic, QueueConfig(**settings))
+        return self._queue(topic, QueueConfig.model_validate(settings))
 
     def _queue(self, topic: str, config: QueueConfig) -> Queue:
         from raftlog.client.queue.blocking import Queue

@@ -11,7 +11,8 @@ from waiting import PATIENCE_S
 from raftlog import serde
 from raftlog.cli import groups
 from raftlog.client import connect
-from raftlog.errors import ConfigError, InvalidRecord, UnknownGroup
+from raftlog.client.cluster.start_options import StartOptions
+from raftlog.errors import ConfigError, InvalidRecord, NotRunning, UnknownGroup
 
 
 def test_a_mistyped_group_is_not_reset_in_silence(run, cluster, monkeypatch, caplog):
@@ -101,6 +102,8 @@ def test_one_value_is_no_batch(cluster):
         for values, keys in (("text", None), ({"id": 7}, None), ([1, 2], "ab")):
             with pytest.raises(InvalidRecord, match="not a list"):
                 producer.send_batch("batched", values, keys)
+        with pytest.raises(InvalidRecord, match="no order"):
+            producer.send_batch("batched", {1, 2}, ["one", "two"])
 
 
 def test_a_group_that_never_commits_is_told(cluster, caplog):
@@ -122,13 +125,19 @@ def test_no_workers(cluster, caplog):
     cluster.log.create_topic("idle")
     with pytest.raises(ConfigError, match="workers='3'"):
         cluster.log.process("idle", None, "idlers", print, workers="3")
+    with pytest.raises(ConfigError, match="group=None"):
+        cluster.log.process("idle", None, None, print)
     cluster.log.process("idle", None, "idlers", print, workers=0).stop()
     assert "workers=0: one runs" in caplog.text
 
 
 def test_an_address_is_no_name_and_the_variable_of_names_is_minded(monkeypatch, caplog):
-    with pytest.raises(ConfigError, match="servers="):
-        connect.find_as_user("127.0.0.1:1", 1, None)
+    def find_none(name, timeout):
+        raise NotRunning(f"there is no cluster {name!r}")
+
+    monkeypatch.setattr("raftlog.actors.launch.find", find_none)
+    with pytest.raises(NotRunning, match="servers="):
+        connect.find("127.0.0.1:1", 1)
     monkeypatch.setenv("RAFTLOG_CLUSTER", "staging")
     for name in ("staging", "other", "default"):
         connect._check_environment("shutdown", name)
@@ -149,3 +158,29 @@ def test_commands_that_do_something_else_than_was_meant_say_so(run, cluster):
         "still get in without a login": "users add ann",
     }.items():
         assert words in run(*arguments.split(), input='[{"id": 1}]\n').stderr
+
+
+def test_arguments_of_start_are_checked_before_ray_is_asked(caplog):
+    for wrong in ({"name": 3}, {"brokers": -1}, {"brokers": "3"}, {"brokers_per_node": 0}):
+        with pytest.raises(ConfigError, match=f"^{next(iter(wrong))}="):
+            connect._check_options(StartOptions(**wrong))
+    connect._check_options(StartOptions(name="/data", data_dir="kept", ephemeral=True))
+    assert "not as data_dir" in caplog.text
+    assert "keeps nothing in kept" in caplog.text
+
+
+def test_slips_with_runs_and_tables(cluster, caplog):
+    log = cluster.log
+    with pytest.raises(ConfigError, match="serde='json'"):
+        log.run("nightly", "json")
+    with log.run("nightly") as nightly:
+        nightly.step("report", int)
+        nightly.forget("reprot")
+    assert "did you mean 'report'" in caplog.text
+    log.create_topic("prices")
+    with (
+        log.producer() as producer,
+        log.table("prices") as prices,
+        pytest.raises(ConfigError, match="result"),
+    ):
+        prices.catch_up(producer.send("prices", b"", b"tea"))

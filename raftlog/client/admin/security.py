@@ -291,7 +291,7 @@ class SecurityMethods(ClusterMethods):
             parse_user(user)
         if not isinstance(limits, Mapping):
             raise ConfigError(f"limits={limits!r} is not a mapping of names to limits")
-        numbers = {
+        numbers: dict[str, Any] = {
             name: number_in("bytes", limit, name) if is_byte_rate(name) else limit
             for name, limit in limits.items()
         }

@@ -182,6 +182,8 @@ class TableFollower:
         deadline = Deadline(check_timeout(timeout), asyncio.get_running_loop().time)
         ends: dict[TopicPartition, int] | None = None
         if record is not None:
+            if not hasattr(record, "topic"):
+                raise ConfigError(f"catch_up takes what delivery.result() returns, and not {record!r}")
             ends = {TopicPartition(record.topic, record.partition): self._end_of(record)}
         try:
             async with asyncio.timeout(deadline.left()):

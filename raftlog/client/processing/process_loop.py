@@ -59,13 +59,15 @@ def describe_work(
     if until not in (None, "end"):
         raise ConfigError(f"until={until!r} is neither None nor 'end'")
     _check_function(fn)
+    if not isinstance(group, str) or not group:
+        raise ConfigError(f"group={group!r}: a group's name is a str, and not empty")
     topics = (source,) if isinstance(source, str) else tuple(source)
     for topic in (*topics, *(() if sink is None else (sink,))):
         validate_topic_name(topic)
     if sink in topics and until is None:
         log.warning("group %s: its sink %r is a source too, so it processes its own outputs", group, sink)
     config = ProcessConfig(**settings)
-    name = config.transactional_id or f"{str(group)[:200]}-{uuid.uuid4().hex}"
+    name = config.transactional_id or f"{group[:200]}-{uuid.uuid4().hex}"
     work = Work(topics, sink, group, config, name, until == "end")
     work.consumer_config()
     work.producer_config()

@@ -376,6 +376,8 @@ class ProducerCore:
                 raise InvalidRecord(
                     f"{name} is one {type(given).__name__}, and not a list with an item for each record"
                 )
+        if keys is not None and any(isinstance(each, (set, frozenset)) for each in (values, keys)):
+            raise InvalidRecord("a set has no order, so values would get each other's keys: pass lists")
         at = self._wall_ms() if timestamp_ms is None else timestamp_ms
         pieces: Iterator[tuple[Any, Any]] = iter([(values, keys)])
         if not (is_column(values) or is_column(keys)):

@@ -24,6 +24,7 @@ from raftlog.errors import (
     RecordTooLarge,
     SerializationError,
 )
+from raftlog.names import did_you_mean
 from raftlog.record.rows import as_bytes
 from raftlog.serde import Serde, json
 from raftlog.units import Span, number_in
@@ -61,6 +62,10 @@ class RunCore:
         ):
             raise ConfigError(
                 f"retention_ms={retention_ms!r} is not None, or an integer from {RETENTION_MS_MIN} to 2^62"
+            )
+        if not all(callable(getattr(serde, each, None)) for each in ("serialize", "deserialize")):
+            raise ConfigError(
+                f"serde={serde!r} needs serialize and deserialize, as those of raftlog.serde have"
             )
         self._cluster = cluster
         self._serde = serde
@@ -208,6 +213,9 @@ class RunCore:
         """
         names = [check_name(each, "a step") for each in steps]
         async with self._writing:
+            for each in names:
+                if each not in self.kept and (remark := did_you_mean(each, self.kept)):
+                    log.warning("run %r has no result of step %r to forget%s", self.name, each, remark)
             changes = dict.fromkeys(names or self.kept)
             await self._write(changes, "nothing is forgotten", renew=not names)
             self._begun.difference_update(changes)
