@@ -10,7 +10,14 @@
 #
 # Change: the addresses, the ssh user, and where the data lives. All machines need the same Python, 3.11 or newer, every
 # TCP port open between them, and behind the data directory a disk that keeps its promise when it is told to sync.
-# With --kafka-port 9092 `raftlog start` also lets Kafka clients in, from wherever that port can be reached.
+#
+# To let in Kafka clients, require logins first, and only then open the port. docs/SECURITY.md has TLS and permissions.
+#
+#     ray exec cluster.yaml '~/raftlog-venv/bin/raftlog users add ann'
+#     ray exec cluster.yaml '~/raftlog-venv/bin/raftlog security --login required --yes'
+#     ray exec cluster.yaml '~/raftlog-venv/bin/raftlog shutdown'
+#     ray exec cluster.yaml '~/raftlog-venv/bin/raftlog start --data-dir ~/raftlog-data --kafka-port 9092 --kafka-host 0.0.0.0'
+#
 # deploy/aws.yaml is the same on AWS, deploy/kuberay on Kubernetes; docs/OPERATIONS.md says how to go on from here.
 
 cluster_name: raftlog

@@ -9,8 +9,15 @@
 #     ray exec deploy/aws.yaml '~/raftlog-venv/bin/raftlog status'
 #     ray down deploy/aws.yaml                  # stops the instances; the disks stay with them
 #
-# With --kafka-port 9092 `raftlog start` also lets Kafka clients in. Ray's security group opens all ports among its own
-# instances, and only ssh to others: for clients outside, add a rule for that port.
+# To let in Kafka clients, require logins first, and only then open the port. docs/SECURITY.md has TLS and permissions.
+#
+#     ray exec deploy/aws.yaml '~/raftlog-venv/bin/raftlog users add ann'
+#     ray exec deploy/aws.yaml '~/raftlog-venv/bin/raftlog security --login required --yes'
+#     ray exec deploy/aws.yaml '~/raftlog-venv/bin/raftlog shutdown'
+#     ray exec deploy/aws.yaml '~/raftlog-venv/bin/raftlog start --data-dir /data/raftlog --kafka-port 9092 --kafka-host 0.0.0.0'
+#
+# Ray's security group opens all ports among its own instances, and only ssh to others: for clients elsewhere in the VPC,
+# add a rule for port 9092.
 #
 # Run it from the top of the repository. Other instance types are fine, except those with disks of their own ("d"): the
 # setup takes the one disk that has no partitions.

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus, explained in docs/OPERATIONS.md. Name this file under `rule_files` in Prometheus' configuration.
-# deploy/kuberay/monitoring.yaml has them for Kubernetes: `python -m tools.make_monitoring` copies them there.
+# deploy/kuberay/monitoring.yaml has them for Kubernetes: `python -m tools.make_kuberay` copies them there.
 # "critical": something cannot be written, or may not be after one more loss.
 groups:
   - name: raftlog

@@ -1,6 +1,6 @@
 # A Ray cluster on Kubernetes with three brokers, for KubeRay 1.5.1 or newer:
 #
-#     docker build -f deploy/kuberay/Dockerfile -t raftlog:0.1.0 .       # and push it where your nodes find it
+#     docker build -f deploy/kuberay/Dockerfile -t raftlog:1.0.0 .       # and push it where your nodes find it
 #     kubectl create secret generic raftlog-redis --from-literal=password=$(openssl rand -hex 16)
 #     kubectl apply -f deploy/kuberay/raycluster.yaml
 #     kubectl apply -f deploy/kuberay/rayjob.yaml                        # starts raftlog, and a pipeline on it
@@ -14,7 +14,16 @@
 #     kubectl create secret generic raftlog-archive --from-literal=RAFTLOG_ARCHIVE=s3://bucket/folder \
 #         --from-literal=AWS_REGION=us-west-2 --from-literal=AWS_ACCESS_KEY_ID=… --from-literal=AWS_SECRET_ACCESS_KEY=…
 #
-# With --kafka-port 9092 it also lets Kafka clients of this Kubernetes cluster in: bootstrap.servers=raftlog-kafka:9092.
+# To let in Kafka clients of this Kubernetes cluster, require logins first, and only then open the port. They connect
+# with bootstrap.servers=raftlog-kafka:9092 and SCRAM; docs/SECURITY.md has TLS and permissions.
+#
+#     kubectl exec -it $HEAD -c ray-head -- raftlog users add ann
+#     kubectl exec $HEAD -c ray-head -- raftlog security --login required --yes
+#     kubectl exec $HEAD -c ray-head -- raftlog shutdown
+#     kubectl exec $HEAD -c ray-head -- raftlog start --data-dir /data/raftlog --kafka-port 9092 --kafka-host 0.0.0.0
+#
+# monitoring.yaml has the alerts, raycluster-rocksdb.yaml is this file without Redis, and docs/OPERATIONS.md says how to
+# upgrade: KubeRay leaves the pods as they are when the image changes.
 #
 # KubeRay has no volumes of a worker's own. So each broker is a worker group of one pod with a claim of its own: a pod
 # that is made anew gets the same data back. For one more broker copy a group and a claim, with the next number.
@@ -40,7 +49,7 @@ spec:
       spec:
         containers:
           - name: ray-head
-            image: &image raftlog:0.1.0
+            image: &image raftlog:1.0.0
             envFrom: &archive
               - secretRef: { name: raftlog-archive, optional: true }
             resources:
@@ -71,11 +80,12 @@ spec:
                 - { name: kafka, containerPort: 9092 }
               volumeMounts:
                 - { name: data, mountPath: /data }
-              # Not ready while any broker is missing or behind. Then the budget below lets no other one be evicted.
+              # Not ready while this pod's broker is missing or behind, or nobody answers. Then the budget below lets
+              # no other one be evicted. Before the first `raftlog start` the pod is ready, or no RayJob would run.
               readinessProbe:
                 exec:
-                  command: [sh, -c, "raftlog health --lag 1000000000000 > /dev/null 2>&1; test $? -le 1"]
-                periodSeconds: 60
+                  command: [raftlog, health, --ready]
+                periodSeconds: 30
                 timeoutSeconds: 30
                 failureThreshold: 1
           terminationGracePeriodSeconds: &grace 120

@@ -71,6 +71,15 @@ def test_a_deployment_says_how_to_start_raftlog_on_its_disk(path: str) -> None:
         )
 
 
+@pytest.mark.parametrize("path", ["cluster.yaml", "deploy/aws.yaml", "deploy/kuberay/raycluster.yaml"])
+def test_the_port_for_kafka_clients_opens_to_others_and_only_after_logins_are_required(path: str) -> None:
+    typed = re.findall(r"^#     .*", (ROOT / path).read_text(), re.MULTILINE)
+    steps = [parse(arguments) for arguments in commands("\n".join(typed))]
+    (opening,) = [number for number, options in enumerate(steps) if options.get("kafka_port")]
+    assert steps[opening]["kafka_host"] == "0.0.0.0"
+    assert any(options.get("login") == "required" for options in steps[:opening])
+
+
 def test_the_job_is_the_pipeline_with_options_it_has() -> None:
     job = yaml.safe_load((ROOT / "deploy/kuberay/rayjob.yaml").read_text())
     python, script, *options = shlex.split(job["spec"]["entrypoint"])

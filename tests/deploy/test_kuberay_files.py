@@ -1,7 +1,8 @@
 """deploy/kuberay is what KubeRay's `ray.io/v1` describes, as far as it is used here. An unknown field is an
 error: an API server may drop it in silence.
 
-Source: KubeRay, ray-operator/apis/ray/v1/raycluster_types.go and rayjob_types.go.
+Source: KubeRay, ray-operator/apis/ray/v1/raycluster_types.go and rayjob_types.go; Prometheus Operator,
+pkg/apis/monitoring/v1/podmonitor_types.go and prometheusrule_types.go.
 """
 
 from __future__ import annotations
@@ -11,8 +12,10 @@ from typing import Any, Literal
 
 import pytest
 import yaml
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from pydantic.alias_generators import to_camel
+
+from tools import make_kuberay
 
 KUBERAY = Path(__file__).parents[2] / "deploy/kuberay"
 
@@ -104,6 +107,48 @@ class RayJob(Strict):
     spec: RayJobSpec
 
 
+class LabelledMetadata(Metadata):
+    labels: dict[str, str]
+
+
+class Endpoint(Strict):
+    port: str
+    interval: str
+    authorization: dict[Literal["credentials"], dict[Literal["name", "key"], str]]
+
+
+class PodMonitorSpec(Strict):
+    selector: dict[Literal["matchLabels"], dict[str, str]]
+    pod_metrics_endpoints: list[Endpoint]
+
+
+class PodMonitor(Strict):
+    api_version: Literal["monitoring.coreos.com/v1"]
+    kind: Literal["PodMonitor"]
+    metadata: LabelledMetadata
+    spec: PodMonitorSpec
+
+
+class Rule(Strict):
+    alert: str
+    expr: str
+    pending: str = Field(alias="for")
+    labels: dict[str, str]
+    annotations: dict[str, str]
+
+
+class RuleGroup(Strict):
+    name: str
+    rules: list[Rule]
+
+
+class PrometheusRule(Strict):
+    api_version: Literal["monitoring.coreos.com/v1"]
+    kind: Literal["PrometheusRule"]
+    metadata: LabelledMetadata
+    spec: dict[Literal["groups"], list[RuleGroup]]
+
+
 def documents() -> list[dict[str, Any]]:
     return list(yaml.safe_load_all((KUBERAY / "raycluster.yaml").read_text()))
 
@@ -183,7 +228,7 @@ def test_no_broker_is_evicted_while_another_one_is_missing() -> None:
         (container,) = group.template.spec.containers
         probe = container.readiness_probe
         assert probe is not None
-        assert "raftlog health" in probe.exec["command"][-1]
+        assert probe.exec["command"] == ["raftlog", "health", "--ready"]
         assert probe.timeout_seconds <= probe.period_seconds
 
 
@@ -216,3 +261,27 @@ def test_an_unknown_field_is_refused() -> None:
     found["spec"]["workerGroupSpecs"][0]["replica"] = 1
     with pytest.raises(ValidationError, match="replica"):
         RayCluster.model_validate(found)
+
+
+@pytest.mark.parametrize("name", make_kuberay.FILES)
+def test_what_follows_from_other_files_is_up_to_date(name: str) -> None:
+    assert (KUBERAY / name).read_text() == make_kuberay.FILES[name](), "python -m tools.make_kuberay"
+
+
+def test_prometheus_scrapes_all_pods_with_rays_token_and_has_all_alerts() -> None:
+    monitor, rules = yaml.safe_load_all((KUBERAY / "monitoring.yaml").read_text())
+    spec, name = PodMonitor.model_validate(monitor).spec, ray_cluster().metadata.name
+    assert spec.selector["matchLabels"] == {"ray.io/cluster": name}
+    (endpoint,) = spec.pod_metrics_endpoints
+    assert endpoint.authorization["credentials"] == {"name": name, "key": "auth_token"}
+    PrometheusRule.model_validate(rules)
+    assert rules["spec"] == yaml.safe_load((KUBERAY.parent / "grafana/alerts.yaml").read_text())
+
+
+def test_without_redis_only_the_storage_of_the_head_differs() -> None:
+    cluster, *others = yaml.safe_load_all((KUBERAY / "raycluster-rocksdb.yaml").read_text())
+    usual, *all_others = documents()
+    assert others == [each for each in all_others if each["metadata"]["name"] != "raftlog-redis"]
+    usual["spec"]["gcsFaultToleranceOptions"] = {"backend": "rocksdb", "storage": {"size": "8Gi"}}
+    usual["spec"]["headGroupSpec"]["template"]["spec"]["securityContext"] = {"fsGroup": 100}
+    assert cluster == usual

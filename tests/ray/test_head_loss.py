@@ -4,12 +4,15 @@ directories recovers everything, as docs/OPERATIONS.md describes."""
 from __future__ import annotations
 
 import json
+import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from ray._private.node import Node
 from ray_nodes import RayNodes
 from waiting import until
 
@@ -70,6 +73,41 @@ def test_the_head_dies_and_all_is_recovered(tmp_path: Path, sessions: str) -> No
             driver.wait()
         for cluster in clusters:
             cluster.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not hasattr(Node, "_is_rocksdb_gcs"), reason="this Ray has no RocksDB storage")
+def test_with_rocksdb_brokers_outlive_the_head(tmp_path: Path, sessions: str) -> None:
+    """With the variables that KubeRay sets for deploy/kuberay/raycluster-rocksdb.yaml."""
+    storage = {
+        "RAY_gcs_storage": "rocksdb",
+        "RAY_gcs_storage_path": str(tmp_path / "gcs"),
+        "RAY_gcs_rpc_server_reconnect_timeout_s": "600",
+    }
+    nodes = RayNodes(tmp_path, f"{sessions}/1", 1, cpus=0, **storage)
+    try:
+
+        def broker_pid() -> int:
+            (broker,) = json.loads(nodes.raftlog("status", "--json"))["cluster"]["brokers"]
+            return int(broker["pid"])
+
+        nodes.start(1, "--num-cpus=1")
+        assert nodes.raftlog("health", "--ready").startswith("ready: no raftlog cluster")
+        nodes.raftlog("start", "--data-dir", "$RAFTLOG_DISK/data")
+        nodes.raftlog("topics", "create", "orders")
+        before = broker_pid()
+        nodes.kill(0)
+        nodes.raftlog("produce", "orders", input="1\n2\n")
+        assert nodes.raftlog("health", "--ready") == "ready\n"
+        nodes.start(0)
+        until("the metadata actor is back", lambda: nodes.run("raftlog", "rebalance").returncode == 0)
+        assert broker_pid() == before
+        os.kill(before, signal.SIGKILL)
+        until("it restarts the broker", lambda: nodes.run("raftlog", "health").returncode == 0)
+        assert broker_pid() != before
+        assert nodes.values("orders") == [1, 2]
+    finally:
+        nodes.kill()
 
 
 def test_a_node_comes_back_with_its_disk(tmp_path: Path, sessions: str) -> None:

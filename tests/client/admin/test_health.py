@@ -12,6 +12,7 @@ import pytest
 from waiting import until_passes
 
 import raftlog
+from raftlog.cli.cluster import is_open_to_others
 from raftlog.client.admin.descriptions import (
     BrokerDescription,
     ClusterDescription,
@@ -297,3 +298,9 @@ def test_what_a_loss_of_all_disks_would_cost() -> None:
     taken = of_all(unsaved_s=3000, archive_taken_by="other")
     assert (taken.state, len(taken.problems)) == ("failing", 1)
     assert "cluster other has gone on from the archive" in str(taken)
+
+
+@pytest.mark.parametrize(("host", "is_open"), [(None, False), ("127.0.0.1", False), ("0.0.0.0", True)])
+def test_a_start_knows_whether_others_reach_the_port_for_kafka_clients(host, is_open) -> None:
+    settings = {} if host is None else {"kafka_host": host}
+    assert is_open_to_others(cluster(b1={"settings": settings})) is is_open

@@ -1,0 +1,223 @@
+# For a Prometheus of the Prometheus Operator: scrapes the pods of raycluster.yaml, and has raftlog's alerts.
+#
+#     kubectl apply -f deploy/kuberay/monitoring.yaml        # in the namespace of the RayCluster
+#
+# Prometheus takes only objects whose labels its podMonitorSelector and ruleSelector name. With the chart
+# kube-prometheus-stack, write the name of your Helm release after both `release:` below.
+#
+# Made from deploy/grafana/alerts.yaml by `python -m tools.make_kuberay`.
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: raftlog
+  labels: { release: prometheus }
+spec:
+  selector:
+    matchLabels: { ray.io/cluster: raftlog } # the head too, where the metadata actor runs
+  podMetricsEndpoints:
+    - port: metrics # KubeRay gives each pod this port
+      interval: 15s
+      authorization: # Ray's token, which KubeRay keeps in a secret with the cluster's name
+        credentials: { name: raftlog, key: auth_token }
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: raftlog
+  labels: { release: prometheus }
+spec:
+  groups:
+    - name: raftlog
+      rules:
+        - alert: RaftlogDown
+          # One of several clusters is missed for a day. That there is none at all is reported without end.
+          expr: >-
+            (count by (cluster) (count_over_time(ray_raftlog_leaders[1d])) unless count by (cluster) (ray_raftlog_leaders))
+            or on () absent(ray_raftlog_leaders)
+          for: 2m
+          labels: {severity: critical}
+          annotations:
+            summary: "No broker of cluster {{ $labels.cluster }} reports"
+            description: >-
+              All brokers are down, or Prometheus does not get their metrics. Run `raftlog health`. If nobody
+              answers, bring back Ray and its nodes, then `raftlog start`. If all is well, look at Prometheus' targets.
+        - alert: RaftlogPartitionOffline
+          # Without a majority of the brokers the controller sees nothing new, but the remaining brokers do.
+          expr: >-
+            max by (cluster) (ray_raftlog_offline_partitions) > 0
+            or max by (cluster) (ray_raftlog_leaderless_replicas) > 0
+          for: 30s
+          labels: {severity: critical}
+          annotations:
+            summary: "A partition of cluster {{ $labels.cluster }} has no leader"
+            description: >-
+              It can be neither written nor read. Bring back the brokers that hold it: `raftlog health`
+              names them.
+        - alert: RaftlogUnderReplicated
+          expr: sum by (cluster) (ray_raftlog_under_replicated_partitions) > 0
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: "Replicas of cluster {{ $labels.cluster }} are behind or missing"
+            description: >-
+              One more loss may stop a partition. `raftlog status` says which replicas lag, and why. Add a node
+              if one is gone for good.
+        - alert: RaftlogBrokerLost
+          expr: 'max by (cluster) (ray_raftlog_brokers{state="lost"}) > 0'
+          for: 2m
+          labels: {severity: critical}
+          annotations:
+            summary: "A broker of cluster {{ $labels.cluster }} does not answer"
+            description: >-
+              Look at its node, its process (`ray list actors`) and its log file.
+        - alert: RaftlogControllerDown
+          # A metadata actor that is gone exports nothing.
+          expr: >-
+            max by (cluster) (ray_raftlog_controller_look_seconds) > 60
+            or (count by (cluster) (ray_raftlog_leaders) unless count by (cluster) (ray_raftlog_controller_look_seconds))
+          for: 1m
+          labels: {severity: critical}
+          annotations:
+            summary: "The controller of cluster {{ $labels.cluster }} is down"
+            description: >-
+              No broker is started and no replica moves; produce and consume continue. Look at Ray's head node and
+              the log of the metadata actor; `raftlog start` starts the actor if it is gone. If most brokers are
+              away, the controller cannot work: bring those back first.
+        - alert: RaftlogStorageFault
+          expr: >-
+            sum by (cluster, broker) (ray_raftlog_storage_fault) > 0
+            or max by (cluster, broker) (ray_raftlog_journal_pending_seconds) > 30
+          for: 0s
+          labels: {severity: critical}
+          annotations:
+            summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is full, has failed or hangs"
+            description: >-
+              The broker takes no writes. Make room, or replace the disk.
+        - alert: RaftlogDiskNearlyFull
+          expr: min by (cluster, broker) (ray_raftlog_disk_free_bytes) < 10e9
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is nearly full"
+            description: >-
+              Use a larger disk or a shorter retention, or delete topics.
+        - alert: RaftlogReplicasOutOfService
+          expr: sum by (cluster, broker) (ray_raftlog_out_of_service_replicas) > 0
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "Replicas on broker {{ $labels.broker }} of cluster {{ $labels.cluster }} are out of service"
+            description: >-
+              They are damaged, lost or halted, and not repaired yet. `raftlog status` says why. A halted one
+              waits for a newer release.
+        - alert: RaftlogDataRepaired
+          # What a broker repairs at its start is counted before the first scrape, so that series never increases.
+          expr: >-
+            sum by (cluster, broker) (increase(ray_raftlog_repairs_total[1h]) > 0
+            or (ray_raftlog_repairs_total > 0 unless ray_raftlog_repairs_total offset 1h))
+          for: 0s
+          labels: {severity: warning}
+          annotations:
+            summary: "Damaged data on broker {{ $labels.broker }} of cluster {{ $labels.cluster }} was repaired"
+            description: >-
+              Check the disk: it will probably happen again.
+        - alert: RaftlogSyncsSlow
+          expr: histogram_quantile(0.99, sum by (cluster, broker, le) (rate(ray_raftlog_journal_sync_seconds_bucket[5m]))) > 0.1
+          for: 10m
+          labels: {severity: warning}
+          annotations:
+            summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} syncs slowly"
+            description: >-
+              Every acknowledgement takes as long. Find what else uses the disk, or use a faster one.
+        - alert: RaftlogProduceSlow
+          expr: histogram_quantile(0.99, sum by (cluster, broker, le) (rate(ray_raftlog_produce_seconds_bucket[5m]))) > 0.5
+          for: 10m
+          labels: {severity: warning}
+          annotations:
+            summary: "Producers wait for broker {{ $labels.broker }} of cluster {{ $labels.cluster }}"
+            description: >-
+              The disks of a majority or the network are slow, or a broker is short of CPU: compare with
+              RaftlogSyncsSlow and RaftlogEventLoopLate.
+        - alert: RaftlogEventLoopLate
+          # A starved broker is on time now and then, which must not end the alert.
+          expr: max by (cluster, broker) (quantile_over_time(0.75, ray_raftlog_loop_delay_seconds[3m])) > 0.5
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "The event loop of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is late"
+            description: >-
+              The broker gets too little CPU, which leads to elections. Put less on its node, or add nodes.
+        - alert: RaftlogLeadersMove
+          expr: sum by (cluster) (increase(ray_raftlog_leaderships_lost_total[10m])) > 50
+          for: 10m
+          labels: {severity: warning}
+          annotations:
+            summary: "Leaders of cluster {{ $labels.cluster }} keep moving"
+            description: >-
+              That is more than a restart explains. Look at the event loops, the syncs, the network between
+              nodes, and `leader_lost` in the logs.
+        - alert: RaftlogArchiveBehind
+          expr: >-
+            (min by (cluster) (ray_raftlog_archive_age_seconds and ray_raftlog_archive_cut_known == 1)
+            or max by (cluster) (ray_raftlog_archive_age_seconds)) > 300
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "The archive of cluster {{ $labels.cluster }} lacks the newest records"
+            description: >-
+              They would be lost with the disks. `raftlog archive status` says how many seconds, and the log of the
+              broker that leads the metadata says why.
+        - alert: RaftlogArchiveLoses
+          expr: >-
+            max by (cluster) (ray_raftlog_archive_missing_objects) > 0
+            or sum by (cluster) (increase(ray_raftlog_archive_rewritten_total[1h])) > 0
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "The archive of cluster {{ $labels.cluster }} loses objects"
+            description: >-
+              Brokers write again what a disk still has. `raftlog archive status` names what was lost. Find out who
+              removes objects there, such as a life-cycle rule.
+        - alert: RaftlogGroupBehind
+          expr: sum by (cluster, group, topic) (ray_raftlog_group_lag_records) > 1e6
+          for: 15m
+          labels: {severity: warning}
+          annotations:
+            summary: "Group {{ $labels.group }} does not keep up with topic {{ $labels.topic }}"
+            description: >-
+              Start more members, up to the number of partitions. Choose the number in the rule by what is late
+              for you.
+        - alert: RaftlogDeadLetters
+          expr: sum by (cluster, topic) (ray_raftlog_dead_letters) > 0
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "Tasks or records of {{ $labels.topic }} have failed for good"
+            description: >-
+              `raftlog dead-letters list TOPIC` says why. Mend the cause, then retry or remove them.
+        - alert: RaftlogRequestsRefused
+          expr: 'sum by (cluster) (rate(ray_raftlog_request_errors_total{error="Busy"}[5m])) > 10'
+          for: 10m
+          labels: {severity: warning}
+          annotations:
+            summary: "Brokers of cluster {{ $labels.cluster }} refuse requests"
+            description: >-
+              Their buffers are full, and clients try again. Find what is slow: syncs, followers, or too few
+              brokers.
+        - alert: RaftlogTransactionsLeftOpen
+          expr: sum by (cluster) (ray_raftlog_open_transactions) - sum by (cluster) (ray_raftlog_open_transactions offset 10m) > 100
+          for: 0s
+          labels: {severity: warning}
+          annotations:
+            summary: "Transactions of cluster {{ $labels.cluster }} are begun and not ended"
+            description: >-
+              Readers of committed records wait for them. `raftlog transactions list` shows them.
+        - alert: RaftlogFailedLogins
+          expr: sum by (cluster) (rate(ray_raftlog_failed_logins_total[5m])) > 1
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: "Many logins at cluster {{ $labels.cluster }} fail"
+            description: >-
+              Somebody guesses passwords, or a program has an old one. `login_failed` in the brokers' logs says
+              from which address and as whom.
