@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import shutil
-import signal
 import sys
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from types import FrameType
 
-from tests.published.namespaces import INTERRUPTED, run_inside
-from tests.published.needs import missing
+from tests.world.outside import can_isolate, run_in_folder
 from tests.world.timetable import CHANGES, draw
 
 
@@ -37,10 +32,6 @@ def parse(given: Sequence[str]) -> argparse.Namespace:
     return chosen
 
 
-def _interrupt(_signal: int, _frame: FrameType | None) -> None:
-    raise KeyboardInterrupt
-
-
 def main(given: Sequence[str]) -> int:
     chosen = parse(given)
     only = frozenset(chosen.only or CHANGES)
@@ -48,27 +39,9 @@ def main(given: Sequence[str]) -> int:
     print(f"seed {chosen.seed}, {chosen.minutes:g} minutes: {timetable}\n", flush=True)
     if chosen.timetable:
         return 0
-    if lack := "" if chosen.loopback else missing():
-        print(
-            f"{lack}\nWithout that, disks never fill up, and forget nothing in a power cut", file=sys.stderr
-        )
-    is_isolated = not (chosen.loopback or lack)
-    for ending in (signal.SIGINT, signal.SIGTERM):  # also where a shell has started this in the background
-        signal.signal(ending, _interrupt)
-    folder = (chosen.keep or Path(tempfile.mkdtemp(prefix="raftlog-world-"))).absolute()
-    folder.mkdir(parents=True, exist_ok=True)
-    code = INTERRUPTED
-    arguments = chosen.seed, chosen.minutes, folder, int(is_isolated), *only
-    try:
-        code = run_inside("tests.world.inside", *arguments, isolated=is_isolated)
-    except KeyboardInterrupt:
-        print("\ninterrupted", file=sys.stderr)
-    finally:
-        if chosen.keep or code not in (0, INTERRUPTED):
-            print(f"histories and logs: {folder}")
-        else:
-            shutil.rmtree(folder, ignore_errors=True)
-    return code
+    is_isolated = not chosen.loopback and can_isolate()
+    arguments = chosen.seed, chosen.minutes, int(is_isolated), *only
+    return run_in_folder("tests.world.inside", chosen.keep, *arguments, isolated=is_isolated)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,11 @@
-"""Runs one world, for :mod:`tests.world.__main__`: ``python -m tests.world.inside SEED MINUTES FOLDER
+"""Runs one world, for :mod:`tests.world.__main__`: ``python -m tests.world.inside FOLDER SEED MINUTES
 ISOLATED CHANGE…``. ISOLATED is 1 within namespaces, and 0 otherwise."""
 
 from __future__ import annotations
 
 import sys
 import traceback
+from collections.abc import Callable
 from pathlib import Path
 
 from tests.published.host import make_switch
@@ -28,9 +29,12 @@ IMPORTED = (
 )
 
 
-def main(seed: int, minutes: float, folder: Path, isolated: bool, only: frozenset[str]) -> int:
-    from tests.world.play import play  # processes that are started from here import what is above, too
+def run_here(play: Callable[[], int], *, isolated: bool) -> int:
+    """Make this process ready to start brokers and clients, and play.
 
+    Returns:
+        The exit code.
+    """
     end_with_stdin()
     try:
         import_before(*IMPORTED)
@@ -38,7 +42,7 @@ def main(seed: int, minutes: float, folder: Path, isolated: bool, only: frozense
             prepare()
             make_switch()
             leave_session()
-        return write(play(draw(seed, minutes, only), minutes, folder, isolated=isolated), folder)
+        return play()
     except KeyboardInterrupt:
         return INTERRUPTED
     except Exception:  # noqa: BLE001  # a bug of the world, which is shown
@@ -46,8 +50,17 @@ def main(seed: int, minutes: float, folder: Path, isolated: bool, only: frozense
         return EXIT_BUG
 
 
+def main(seed: int, minutes: float, folder: Path, isolated: bool, only: frozenset[str]) -> int:
+    from tests.world.play import play  # processes that are started from here import what is above, too
+
+    timetable = draw(seed, minutes, only)
+    return run_here(
+        lambda: write(play(timetable, minutes, folder, isolated=isolated), folder), isolated=isolated
+    )
+
+
 if __name__ == "__main__":
-    seed, minutes, folder, isolated, *only = sys.argv[1:]
+    folder, seed, minutes, isolated, *only = sys.argv[1:]
     if int(isolated):
         leave_orphans_here()
     sys.exit(main(int(seed), float(minutes), Path(folder), bool(int(isolated)), frozenset(only)))

@@ -29,24 +29,14 @@ def play(timetable: Timetable, minutes: float, folder: Path, *, isolated: bool) 
         minutes: no epoch begins later.
         isolated: see :class:`tests.world.world.World`.
     """
-    begin = time.monotonic()
+    last_begin = time.monotonic() + minutes * 60
     world = World(folder, timetable.machines, isolated=isolated)
     try:
-        if timetable.release:
-            code = changes.unpack(timetable.release, folder / timetable.release)
-            world.machines.releases = dict.fromkeys(world.machines.brokers, code)
-            world.is_new = False
         found: dict[str, Findings] = {}
         patience_s = PATIENCE_S
         try:
-            world.begin()
-            world.demand_progress("at the beginning")
-            for number, epoch in enumerate(timetable.epochs, 1):
-                if time.monotonic() - begin > minutes * 60:
-                    world.say(f"no time is left for the last {len(timetable.epochs) - number + 1} epochs")
-                    break
-                world.say(f"{number}. {epoch}")
-                live(world, epoch)
+            begin(world, timetable)
+            live_through(world, timetable, last_begin)
             wind_up(world)
             found = examine(world, "", patience_s)
             begin_anew(world)
@@ -56,11 +46,39 @@ def play(timetable: Timetable, minutes: float, folder: Path, *, isolated: bool) 
             world.cast.kill()
             patience_s = STUCK_S
         found |= examine(world, FROM_ARCHIVE if found else "", patience_s)
-        if failed := world.cast.failed():
-            world.broken.append(f"clients have failed, see their logs: {', '.join(failed)}")
+        note_failed_clients(world)
         return Outcome(found, world.broken, dict(world.done))
     finally:
         world.close()
+
+
+def begin(world: World, timetable: Timetable) -> None:
+    """Start the brokers, with the release that the timetable names, and the clients."""
+    if timetable.release:
+        code = changes.unpack(timetable.release, world.folder / timetable.release)
+        world.machines.releases = dict.fromkeys(world.machines.brokers, code)
+        world.is_new = False
+    world.begin()
+    world.demand_progress("at the beginning")
+
+
+def live_through(world: World, timetable: Timetable, last_begin: float) -> None:
+    """Epoch after epoch.
+
+    Args:
+        last_begin: none begins later, by the monotonic clock.
+    """
+    for number, epoch in enumerate(timetable.epochs, 1):
+        if time.monotonic() > last_begin:
+            world.say(f"no time is left for the last {len(timetable.epochs) - number + 1} epochs")
+            return
+        world.say(f"{number}. {epoch}")
+        live(world, epoch)
+
+
+def note_failed_clients(world: World) -> None:
+    if failed := world.cast.failed():
+        world.broken.append(f"clients have failed, see their logs: {', '.join(failed)}")
 
 
 def live(world: World, epoch: Epoch) -> None:
