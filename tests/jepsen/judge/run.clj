@@ -1,0 +1,118 @@
+(ns judge.run
+  "Runs Jepsen's workload for Kafka, with its client and its checker, against brokers that somebody else starts
+  and troubles. workload.py is the other side."
+  (:require [clojure.edn :as edn]
+            [clojure.java.io :as io]
+            [clojure.string :as string]
+            [elle.viz]
+            [jepsen.core :as jepsen]
+            [jepsen.generator :as gen]
+            [jepsen.redpanda.client :as client]
+            [jepsen.redpanda.workload.queue :as queue]
+            [jepsen.tests :as tests]
+            [jepsen.tests.kafka :as kafka]
+            [judge.planted :as planted]
+            [judge.records :as records]))
+
+(def last-read-s
+  "How long new clients may take to read everything. They take all of it if they wait for the offset of a
+  transaction whose end nobody learned, and which was aborted."
+  60)
+
+(def choices
+  {;; Clients ask for every promise that Kafka's protocol has.
+   :acks               "all"
+   :idempotence        true
+   :retries            1000
+   :isolation-level    "read_committed"
+   :enable-auto-commit false
+   :auto-offset-reset  "earliest"
+   ;; With the order of writes among its edges, Jepsen would allow every G1c.
+   :ww-deps            false
+   :concurrency        10
+   ;; Then a partition is left for another one, so topics are made during faults, too.
+   :max-writes-per-key 256
+   :ssh                {:dummy? true}
+   :logging            {:overrides {"org.apache.kafka" :error}}})
+
+(defn- add-settings!
+  "Every Kafka client that Jepsen opens gets these."
+  [settings]
+  (alter-var-root #'client/->properties (fn [convert] #(convert (merge % settings)))))
+
+(defn- draw-no-plots!
+  "They take gnuplot and Graphviz, and no verdict depends on them."
+  []
+  (doseq [plot [#'kafka/plot-unseen! #'kafka/plot-realtime-lags! #'elle.viz/plot-analysis!]]
+    (alter-var-root plot (constantly (constantly nil)))))
+
+(defn- until-healed
+  "A generator's operations, until the file `healed` is there. The first success makes the file `begun`."
+  [generator]
+  (reify gen/Generator
+    (op [_ test context]
+      (when-not (.exists (io/file "healed"))
+        (when-let [[op later] (gen/op generator test context)]
+          [op (until-healed later)])))
+    (update [_ test context event]
+      (when (and (= :ok (:type event)) (records/ended? event))
+        (.createNewFile (io/file "begun")))
+      (until-healed (gen/update generator test context event)))))
+
+(defn- describe-test [{:strs [nodes rate transactions subscribe]}]
+  (let [chosen    (assoc choices :txn? transactions, :sub-via #{(if subscribe :subscribe :assign)})
+        workload  (queue/workload chosen)
+        ;; That operation asks Redpanda's own interface for notes, which the checker does not read.
+        last-read (gen/filter #(not= :debug-topic-partitions (:f %)) (:final-generator workload))]
+    (merge tests/noop-test
+           chosen
+           (select-keys workload [:client :checker])
+           {:name      "raftlog"
+            :nodes     nodes
+            :generator (gen/clients
+                         (gen/phases (until-healed (gen/stagger (/ rate) (:generator workload)))
+                                     (gen/time-limit last-read-s last-read)))})))
+
+(defn- by-halves
+  "How many records were acknowledged in each half of the time in which clients tried to write."
+  [ops]
+  (let [writes? #(and (records/ended? %) (some (comp #{:send} first) (:value %)))
+        times   (map :time (filter writes? ops))
+        middle  (/ (+ (or (first times) 0) (or (last times) 0)) 2)
+        early   (frequencies (map #(< (:time (ops (:op %))) middle) (records/acknowledged ops)))]
+    [(early true 0) (early false 0)]))
+
+(defn- verdict
+  "The fields of verdict.py's Verdict."
+  [{:keys [results] :as test}]
+  (let [ops     (into [] (:history test))
+        ends    (frequencies (map :type (filter records/ended? ops)))
+        bad     (set (:bad-error-types results))
+        times   (fn [anomaly]
+                  (let [seen (results anomaly)]
+                    (or (:count seen) (apply + (vals (:unseen seen))))))
+        counted #(zipmap % (map times %))]
+    {:valid     (string/replace (str (:valid? results)) ":" "")
+     :ok        (ends :ok 0)
+     :failed    (ends :fail 0)
+     :unknown   (ends :info 0)
+     :records   (by-halves ops)
+     :anomalies (counted bad)
+     :allowed   (counted (remove bad (:error-types results)))
+     :found     (vec (when (true? (:valid? results)) (planted/found test)))}))
+
+(defn- json
+  "Of maps, vectors, numbers, and plain words."
+  [x]
+  (cond (map? x)    (str "{" (string/join "," (for [[k v] x] (str (json k) ":" (json v)))) "}")
+        (vector? x) (str "[" (string/join "," (map json x)) "]")
+        (number? x) (str x)
+        :else       (pr-str (name x))))
+
+(defn -main [told]
+  (let [told (edn/read-string told)]
+    (add-settings! (told "settings"))
+    (draw-no-plots!)
+    (spit "verdict.part" (json (verdict (jepsen/run! (describe-test told)))))
+    (.renameTo (io/file "verdict.part") (io/file "verdict"))
+    (System/exit 0)))

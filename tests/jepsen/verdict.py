@@ -1,0 +1,98 @@
+"""What Jepsen says of a history, and whether that means something."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+RECORDS_MIN: Final = 50
+"""So many have to be acknowledged in each half of a run. A cluster that does nothing loses nothing."""
+PLANTED: Final = frozenset(
+    {"lost-write", "G1a", "duplicate", "inconsistent-offsets", "int-nonmonotonic-poll", "G1c"}
+)
+"""Jepsen's names for what ``judge/planted.clj`` puts into copies of the history."""
+
+
+class Verdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """As ``judge/run.clj`` writes it.
+
+    Args:
+        valid: "true", "false", or "unknown" if the checker has failed.
+        ok, failed, unknown: how many sends, polls and transactions ended so.
+        records: acknowledged in the first and in the second half of the time in which clients wrote.
+        anomalies: name -> how often.
+        allowed: the same for what Jepsen expects of Kafka, too.
+        found: the planted anomalies that the checker has found.
+    """
+
+    valid: str
+    ok: int
+    failed: int
+    unknown: int
+    records: tuple[int, int]
+    anomalies: dict[str, int]
+    allowed: dict[str, int]
+    found: frozenset[str]
+
+    @property
+    def wrong(self) -> list[str]:
+        """Why the run does not count as passed, a line each."""
+        lines = []
+        if self.valid != "true" or self.anomalies:
+            lines.append(f"Jepsen does not call the history valid: {_counted(self.anomalies) or self.valid}")
+        if min(self.records) < RECORDS_MIN:
+            first, second = self.records
+            lines.append(
+                f"too little succeeded: {first} and {second} records in the halves of the run, "
+                f"and each needs {RECORDS_MIN}"
+            )
+        if not lines and (missed := PLANTED - self.found):
+            lines.append(f"the checker does not find what was planted: {', '.join(sorted(missed))}")
+        return lines
+
+
+def read(text: str) -> Verdict:
+    return msgspec.json.decode(text, type=Verdict)
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """What became of a run.
+
+    Args:
+        verdict: None if there is none; ``broken`` says why.
+        done: how often each fault came.
+        broken: what is wrong, and no history shows.
+    """
+
+    verdict: Verdict | None
+    done: Mapping[str, int]
+    broken: Sequence[str]
+
+    @property
+    def wrong(self) -> list[str]:
+        lines = [*self.broken, *(["there is no verdict"] if self.verdict is None else self.verdict.wrong)]
+        return lines or ([] if any(self.done.values()) else ["no fault came"])
+
+
+def write(outcome: Outcome) -> int:
+    """Print what was seen, and what is wrong.
+
+    Returns:
+        1 if anything is wrong.
+    """
+    print(f"\nfaults: {_counted(outcome.done) or 'none'}")
+    if (verdict := outcome.verdict) is not None:
+        print(f"operations: {verdict.ok:,} succeeded, {verdict.failed:,} failed, {verdict.unknown:,} unknown")
+        print(f"records: {sum(verdict.records):,} acknowledged")
+        print(f"seen, and allowed: {_counted(verdict.allowed) or 'nothing'}")
+        print(f"planted, and found: {', '.join(sorted(verdict.found)) or 'nothing'}")
+    print("\nWRONG:\n  " + "\n  ".join(outcome.wrong) if outcome.wrong else "\nvalid", flush=True)
+    return 1 if outcome.wrong else 0
+
+
+def _counted(counts: Mapping[str, int]) -> str:
+    return ", ".join(f"{count:,} x {what or 'faults alone'}" for what, count in sorted(counts.items()))
