@@ -24,8 +24,8 @@ from typing import Final, TypeVar
 
 from raftlog.archive.bucket import Found
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, RaftlogError
+from raftlog.portable_calls import sync
 from raftlog.record.frame import Buffer
-from raftlog.storage.portable_calls import sync
 
 T = TypeVar("T")
 

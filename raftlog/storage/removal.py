@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from raftlog.storage.portable_calls import is_open_once
+from raftlog.portable_calls import is_open_once
 
 STEP_BYTES: Final = 1 << 20
 _PAUSES: Final = 2

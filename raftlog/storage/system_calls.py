@@ -16,9 +16,9 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Final
 
+from raftlog import portable_calls
 from raftlog.errors import DataDirLocked, RaftlogError, StorageFailed, StorageFull
 from raftlog.record.frame import Buffer
-from raftlog.storage import portable_calls
 from raftlog.storage.disk import Write
 from raftlog.storage.removal import remove_file
 

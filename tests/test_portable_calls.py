@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftlog.storage import portable_calls
+from raftlog import portable_calls
 
 
 @pytest.fixture
