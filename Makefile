@@ -148,16 +148,16 @@ endif
 $(LOWEST)/.ready: pyproject.toml | $(READY)
 	$(SAY) "the lowest versions that pyproject.toml allows"
 	@$(BIN)/uv venv --quiet --clear --python $(PYTHON) $(LOWEST)/others
-	@$(FLOORS) --python $(LOWEST)/others --extra $(BUT_TABLES),test,examples 'ray[client]'
+	@$(BIN)/python tests/compat/floors.py $(BUT_TABLES) > $(LOWEST)/others.txt
+	@$(FLOORS) --python $(LOWEST)/others -c $(LOWEST)/others.txt --extra $(BUT_TABLES),test,examples 'ray[client]'
 	@$(BIN)/uv venv --quiet --clear --python $(PYTHON) $(LOWEST)/tables
-	@$(FLOORS) --python $(LOWEST)/tables --extra $(BUT_TABLES),test,examples,tables
+	@$(BIN)/python tests/compat/floors.py tables > $(LOWEST)/tables.txt
+	@$(FLOORS) --python $(LOWEST)/tables -c $(LOWEST)/tables.txt --extra $(BUT_TABLES),test,examples,tables
 	@touch $@
 
 lowest: export RAY_AUTH_MODE := token
 lowest: export RAY_AUTH_TOKEN := $(TOKEN)
 lowest: $(LOWEST)/.ready  ## The main paths with the lowest versions that pyproject.toml allows
-	@$(LOWEST)/others/bin/python tests/compat/floors.py $(BUT_TABLES)
-	@$(LOWEST)/tables/bin/python tests/compat/floors.py tables
 	$(SAY) "pytest: the main paths with the lowest versions"
 	@$(LOWEST)/others/bin/python -m pytest -q -W ignore::DeprecationWarning @tests/compat/main_paths.txt
 	@$(LOWEST)/tables/bin/python -m pytest -q -W ignore::DeprecationWarning tests/data/tables/test_delta.py
