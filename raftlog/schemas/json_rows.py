@@ -40,15 +40,36 @@ def decode_with(field: Field, more_fields: bool = True) -> Decode:
         more_fields: allow other fields, which are left out.
     """
     convert = _struct(field, more_fields)
+    keeps_digits = _has_decimals(field)
 
     def decode(value: bytes) -> dict[str, Any]:
-        return convert(load(value), "")  # type: ignore[no-any-return]
+        return convert(load(value, keeps_digits), "")  # type: ignore[no-any-return]
 
     return decode
 
 
-def load(value: bytes) -> Any:
+def _has_decimals(field: Field) -> bool:
+    return pa.types.is_decimal(field.type) or any(map(_has_decimals, field.children))
+
+
+class _Written(float):
+    """A number with all its digits, of which a double keeps 15."""
+
+    __slots__ = ("digits",)
+    digits: str
+
+
+def _written(text: str) -> _Written:
+    number = _Written(_finite(text))
+    number.digits = text
+    return number
+
+
+def load(value: bytes, keeps_digits: bool = False) -> Any:
     """What a text of JSON means.
+
+    Args:
+        keeps_digits: numbers may become decimals.
 
     Raises:
         Unfit: it is none.
@@ -56,7 +77,7 @@ def load(value: bytes) -> Any:
     if not value:
         raise Unfit("the value is empty")
     try:
-        return json.loads(value.removeprefix(BOM).decode(), parse_float=_finite)
+        return json.loads(value.removeprefix(BOM).decode(), parse_float=_written if keeps_digits else _finite)
     except Unfit:
         raise
     except UnicodeDecodeError as error:
@@ -205,7 +226,7 @@ def _decimal(value: Any, where: str, kind: pa.DataType) -> Decimal:
     if isinstance(value, bool) or not isinstance(value, int | float | str):
         raise Unfit(f"{where} is {_named(value)}, not {kind}")
     try:
-        number = Decimal(str(value))
+        number = Decimal(value.digits if isinstance(value, _Written) else str(value))
         pa.scalar(number, kind)
     except (InvalidOperation, pa.ArrowInvalid, ValueError) as error:
         raise Unfit(f"{where} does not fit into {kind}") from error

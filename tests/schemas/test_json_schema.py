@@ -243,3 +243,13 @@ def test_tasks_get_the_same_schema() -> None:
     again = pickle.loads(pickle.dumps(SCHEMA))
     assert again.kind == SCHEMA.kind
     assert decode(again, b'{"id":1}', b"{}") == decode(SCHEMA, b'{"id":1}', b"{}")
+
+
+def test_a_decimal_keeps_its_digits_when_values_are_decoded_one_by_one() -> None:
+    schema = JsonSchema.of_arrow(
+        pa.schema({"x": pa.decimal128(38, 2), "m": pa.map_(pa.string(), pa.float64())})
+    )
+    values = [b'{"x":12345678901234567.89,"m":{"a":0.5}}', b'{"x":1.500}', b'{"x":0.10000000000000000001}']
+    columns, reasons = schema.decode(pa.array(values))
+    assert columns[0].as_py() == {"x": Decimal("12345678901234567.89"), "m": [("a", 0.5)]}
+    assert (columns[1]["x"].as_py(), [*reasons]) == (Decimal("1.50"), [2])
