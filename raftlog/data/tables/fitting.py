@@ -67,6 +67,8 @@ def _check_rounding(given: pa.ChunkedArray, cast: pa.ChunkedArray) -> None:
                 _check_rounding(values, parts[part.name])
     elif _is_list(given.type) and _is_list(cast.type):
         _check_rounding(pc.list_flatten(given), pc.list_flatten(cast))
+    elif kinds.is_map(given.type) and kinds.is_map(cast.type):
+        _check_rounding(_as_pairs(given), _as_pairs(cast))
     elif kinds.is_timestamp(given.type) and kinds.is_date(cast.type):
         if not cast.cast(given.type).equals(given):
             raise pa.ArrowInvalid("a time is no day")
@@ -75,6 +77,10 @@ def _check_rounding(given: pa.ChunkedArray, cast: pa.ChunkedArray) -> None:
         rounded = given.filter(pc.and_not(pc.not_equal(back, given), pc.is_nan(given)))
         if len(rounded):
             raise pa.ArrowInvalid(f"{rounded[0]} has more digits; round the column yourself")
+
+
+def _as_pairs(maps: pa.ChunkedArray) -> pa.ChunkedArray:
+    return maps.cast(pa.list_(pa.struct({"key": maps.type.key_type, "value": maps.type.item_type})))
 
 
 def with_columns(rows: pa.Table, target: pa.Schema, names: Iterable[str]) -> pa.Table:
@@ -116,8 +122,23 @@ def additional_fields(schema: pa.Schema, target: pa.Schema, integers: bool = Fal
             continue
         present = target.field(field.name)
         if not _covers(present.type, kind, integers):
-            fields.append(pa.field(field.name, kind, nullable=present.nullable))
+            fields.append(pa.field(field.name, _wider(present.type, kind, integers), present.nullable))
     return fields
+
+
+def _wider(present: Kind, kind: Kind, integers: bool) -> Kind:
+    """A type, with that of the table in the parts which the table covers: these are cast, and not changed."""
+    if _covers(present, kind, integers):
+        return _known(present)
+    if kinds.is_struct(kind):
+        parts = {part.name: part.type for part in present}
+        return pa.struct(
+            part.with_type(_wider(parts[part.name], part.type, integers)) if part.name in parts else part
+            for part in kind
+        )
+    if kinds.is_map(kind):
+        return pa.map_(kind.key_type, _wider(present.item_type, kind.item_type, integers))
+    return pa.list_(_wider(present.value_type, kind.value_type, integers)) if _is_list(kind) else kind
 
 
 def extended(target: pa.Schema, schema: pa.Schema) -> pa.Schema:
@@ -137,6 +158,9 @@ def _extended(present: Kind, kind: Kind) -> Kind:
     if _is_list(present) and _is_list(kind):
         element = _extended(present.value_type, kind.value_type)
         return present if element == present.value_type else pa.list_(element)
+    if kinds.is_map(present) and kinds.is_map(kind):
+        item = _extended(present.item_type, kind.item_type)
+        return present if item == present.item_type else pa.map_(present.key_type, item)
     return present
 
 

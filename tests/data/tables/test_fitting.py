@@ -147,3 +147,23 @@ def test_required_columns_have_values(rows: Any) -> None:
     assert fit(pa.table({"id": [1]}), table)
     with pytest.raises(InvalidRecord, match="column 'id' of the table is required"):
         fit(pa.table(rows), table)
+
+
+def in_map(item: Any, kind: pa.DataType) -> pa.Table:
+    return pa.table({"m": pa.array([[("k", item)], None], pa.map_(pa.string(), kind))})
+
+
+def test_items_of_maps_lose_neither_fields_nor_digits() -> None:
+    rows = in_map({"a": 1, "b": 2}, pa.struct({"a": pa.int64(), "b": pa.int64()}))
+    before = in_map({"a": 1}, pa.struct({"a": pa.int64()})).schema
+    assert fit(rows, extended(before, rows.schema)).to_pylist() == rows.to_pylist()
+    money = in_map(Decimal("1.25"), pa.decimal128(10, 2))
+    assert fit(in_map(1.25, pa.float64()), money.schema) == money
+    with pytest.raises(InvalidRecord, match="more digits"):
+        fit(in_map(1.005, pa.float64()), money.schema)
+
+
+def test_a_new_field_does_not_change_its_neighbours() -> None:
+    table = pa.schema({"s": pa.struct({"a": pa.float64()})})
+    (field,) = additional_fields(pa.schema({"s": pa.struct({"a": pa.int64(), "b": pa.string()})}), table)
+    assert field.type == pa.struct({"a": pa.float64(), "b": pa.string()})
