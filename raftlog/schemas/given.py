@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
 from raftlog.errors import ConfigError
 from raftlog.record.arrow import pa
@@ -17,10 +17,21 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
     from pydantic import BaseModel
 
-    Schema: TypeAlias = type[BaseModel] | type[Message] | pa.Schema | Registry | Literal["json"]
+    class ArrowSchema(Protocol):
+        """A ``pyarrow.Schema``. pyarrow has no annotations, so its class is unknown to type checkers."""
+
+        def __arrow_c_schema__(self) -> object: ...
+        def empty_table(self) -> Any: ...
+
+    class ArrowType(Protocol):
+        """A ``pyarrow.DataType``."""
+
+        def __arrow_c_schema__(self) -> object: ...
+
+    Schema: TypeAlias = type[BaseModel] | type[Message] | ArrowSchema | Registry | Literal["json"]
     """A pydantic model, a class of Protobuf messages, an Arrow schema, a registry, or "json" for the fields
     that are there."""
-    KeySchema: TypeAlias = Schema | pa.DataType
+    KeySchema: TypeAlias = Schema | ArrowType
     """The same, or the type of keys that are texts or numbers."""
 
 
