@@ -13,8 +13,6 @@ proves that the property's snapshot was not rolled back.
 from __future__ import annotations
 
 import logging
-import zlib
-from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -59,6 +57,11 @@ class _Kept(msgspec.Struct):
     rows: int = 0
     """How many the table had then."""
 
+    def decoded(self) -> Positions:
+        """Its positions. Long ones are packed, into a text."""
+        text = bytes(self.positions)
+        return Positions.unpack(msgspec.json.decode(text)) if text[:1] == b'"' else Positions.decode(text)
+
 
 @dataclass(frozen=True, slots=True)
 class Keeper:
@@ -89,11 +92,13 @@ class Keeper:
 
     def keep(self, txn: Transaction, io: FileIO, snapshot_id: int, positions: Positions) -> None:
         """Complete a snapshot that has this :meth:`summary`, before it is committed."""
-        snapshot, text = txn.table_metadata.snapshot_by_id(snapshot_id), positions.encode()
+        snapshot, text = txn.table_metadata.snapshot_by_id(snapshot_id), positions.encode().encode()
         assert snapshot is not None
         if _said(snapshot, self._key) == IN_MANIFEST_LIST:
-            _add_to_header(io, snapshot.manifest_list, self._key, b64encode(zlib.compress(text.encode())))
-        kept = _Kept(snapshot_id, msgspec.Raw(text.encode()), _rows_of(snapshot))
+            packed = positions.pack()
+            _add_to_header(io, snapshot.manifest_list, self._key, packed.encode())
+            text = msgspec.json.encode(packed)
+        kept = _Kept(snapshot_id, msgspec.Raw(text), _rows_of(snapshot))
         txn.set_properties({self._property: msgspec.json.encode(kept).decode()})
 
     def newest(self, metadata: TableMetadata) -> int | None:
@@ -111,7 +116,7 @@ class Keeper:
         history = _History(table, looks_back=kept is not None)
         for snapshot in history.from_on(head):
             if kept is not None and snapshot.snapshot_id == kept.snapshot:
-                return Positions.decode(bytes(kept.positions))
+                return kept.decoded()
             if _said(snapshot, self._key):
                 return self._of_earlier(table, snapshot)
         if kept is None:
@@ -123,7 +128,7 @@ class Keeper:
                 hint=_ANOTHER_GROUP,
             )
         self._check_unproven(table.metadata, kept, head)
-        return Positions.decode(bytes(kept.positions))
+        return kept.decoded()
 
     def _kept(self, metadata: TableMetadata) -> _Kept | None:
         text = metadata.properties.get(self._property)
@@ -135,10 +140,10 @@ class Keeper:
         if text != IN_MANIFEST_LIST:
             return Positions.decode(text)
         if packed := _from_header(table.io, snapshot.manifest_list, self._key):
-            return Positions.decode(zlib.decompress(b64decode(packed)))
+            return Positions.unpack(packed)
         for metadata in _metadata_files(table):
             if (kept := self._kept(metadata)) is not None and kept.snapshot == snapshot.snapshot_id:
-                return Positions.decode(bytes(kept.positions))
+                return kept.decoded()
         raise ConfigError(
             f"{self.name} was rolled back to snapshot {snapshot.snapshot_id}, whose manifest list is gone, "
             f"and with it the offsets of group {self.pipeline!r}",

@@ -5,8 +5,11 @@ Partitions are named by the id of their topic, so a topic that was deleted and c
 
 from __future__ import annotations
 
+import zlib
+from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 import msgspec
@@ -42,6 +45,32 @@ class Positions:
         for place, offset in sorted(self.offsets.items()):
             found[place.topic_id].offsets[place.partition] = offset
         return msgspec.json.encode(found).decode()
+
+    def pack(self) -> str:
+        """Shorter, for many partitions: Base64 of zlib of ``{"<topic id>": ["orders", partitions,
+        offsets]}``, where each number of the two lists is the difference to the one before."""
+        found = {}
+        for topic_id, name in sorted(self.topics.items()):
+            pairs = sorted(
+                (place.partition, at) for place, at in self.offsets.items() if place[0] == topic_id
+            )
+            steps = [(new[0] - old[0], new[1] - old[1]) for old, new in pairwise([(0, 0), *pairs])]
+            found[topic_id] = (name, [each[0] for each in steps], [each[1] for each in steps])
+        return b64encode(zlib.compress(msgspec.json.encode(found), 9)).decode()
+
+    @classmethod
+    def unpack(cls, text: str) -> Positions:
+        """What :meth:`pack` has written."""
+        data = zlib.decompress(b64decode(text))
+        found = msgspec.json.decode(data, type=dict[str, tuple[str, list[int], list[int]]])
+        return cls(
+            {
+                Place(topic_id, partition): offset
+                for topic_id, (_, partitions, offsets) in found.items()
+                for partition, offset in zip(accumulate(partitions), accumulate(offsets), strict=True)
+            },
+            {topic_id: each[0] for topic_id, each in found.items()},
+        )
 
     @classmethod
     def decode(cls, text: str | bytes) -> Positions:
