@@ -58,9 +58,11 @@ from raftlog.data.spans import Offsets
 from raftlog.errors import (
     CommitInDoubt,
     ConfigError,
+    GroupNotEmpty,
     InvalidTopic,
     RaftlogError,
     StaleOffsets,
+    TransactionAborted,
 )
 from raftlog.names import validate_topic_name
 from raftlog.schemas.given import schema_of
@@ -223,6 +225,10 @@ def _send_all(
                     send_offsets(log, producer, *commit)
         except CommitInDoubt:
             txn.commit()  # the coordinator answers a repeated commit like the first one
+        except TransactionAborted as aborted:
+            if isinstance(aborted.__cause__, GroupNotEmpty):  # another attempt would not help
+                raise aborted.__cause__ from None
+            raise
         _wait_for_markers(log, layout.topic, identity)
 
 

@@ -280,9 +280,8 @@ def test_a_group_with_members_commits_by_itself(log: raftlog.Log) -> None:
     with log.consumer("manned", group="crew") as member:
         member.poll(timeout=PATIENCE_S)
         ds = raftlog.read_topic("manned", group="crew", log=log)
-        with pytest.raises(RaftlogError) as raised:
+        with pytest.raises(GroupNotEmpty):
             copy(ds, "manned-out", log, "crew")
-    assert isinstance(raised.value, GroupNotEmpty) or isinstance(raised.value.__cause__, GroupNotEmpty)
     settle(log, "manned-out")
     assert numbers(log, "manned-out") == []
 
