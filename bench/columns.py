@@ -28,6 +28,7 @@ from pydantic import BaseModel, Field, field_validator
 
 from raftlog.schemas import Registry
 from raftlog.schemas.given import schema_of
+from raftlog.schemas.inferring import infer_schema
 
 CITY = {"type": "record", "name": "Address", "fields": [{"name": "city", "type": "string"}]}
 AVRO = {
@@ -157,6 +158,12 @@ def decoding(given: Any, values: list[bytes], unfit: int = 0) -> Callable[[], An
     return decode
 
 
+def inferring(values: list[bytes]) -> Callable[[], Any]:
+    """Look at all values, and decode them by the fields that they have."""
+    column = pa.array(values, pa.binary())
+    return lambda: infer_schema(column.to_numpy(zero_copy_only=False)).decode(column)
+
+
 def encoding(given: Any, values: list[bytes]) -> Callable[[], Any]:
     """Encode the columns of these values."""
     schema, columns = schema_of(given, "orders"), decoding(given, values)()
@@ -180,6 +187,7 @@ def measure(count: int, rounds: int) -> dict[str, Any]:
         "JSON, readings of 25 bytes": decoding(Reading, readings),
         "JSON, 1 % do not fit": decoding(Order, wrong, len(range(50, count, 100))),
         "JSON, one by one for a function in the model": decoding(CheckedOrder, texts),
+        "JSON, without a schema": inferring(texts),
         "JSON, json.loads alone": lambda: [json.loads(value) for value in texts],
         "JSON, written": encoding(Order, texts),
         "Avro": decoding(registry, avro),

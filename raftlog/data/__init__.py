@@ -14,7 +14,8 @@ together with the group's offsets up to which they were read.
 committed offsets.
 
 With a schema, ``value_types.py`` finds out what the values are, ``typed.py`` makes columns of them, and
-``naming.py`` says what these are called. ``lineage.py`` tells a writer how its rows were read.
+``naming.py`` says what these are called. ``lineage.py`` tells a writer how its rows were read, with the
+help of ``read_note.py``.
 
 Begin with ``source.py``, then read ``sink.py``.
 """

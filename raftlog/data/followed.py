@@ -82,6 +82,17 @@ def nearest_ahead(followed: Mapping[Any, Followed], starts: Mapping[Any, int]) -
     return min(found, key=lambda positions: sum(positions.values()), default=None)
 
 
+_last_reads: Final[dict[str, tuple[str, dict[str, dict[Any, int]]]]] = {}
+
+
+def tables_of_read(group: str, read: str) -> dict[str, dict[Any, int]]:
+    """The tables to which this process has written a read of a group, and where each of them began. Whoever
+    writes adds to it. Only the last read of each group is remembered."""
+    if group not in _last_reads or _last_reads[group][0] != read:
+        _last_reads[group] = (read, {})
+    return _last_reads[group][1]
+
+
 class OpenBatch:
     """The batch of a stream, until the next one is asked for. More tables may get it until then.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -24,6 +24,7 @@ def prepare_for_table(
     table: pa.Schema | None,
     widens: Widens = never,
     record_columns: Sequence[str] = (),
+    exact: Iterable[str] = (),
 ) -> Origin:
     """Let a Dataset read for a table, before it runs. JSON without a schema gets the table's types: see
     :meth:`~raftlog.data.typed.TypedValues.for_table`.
@@ -32,6 +33,7 @@ def prepare_for_table(
         table: its columns. None: it does not exist yet.
         widens: whether it can change the type of a column.
         record_columns: what the writer needs of each record. They come with an underscore.
+        exact: its columns whose integers have to stay integers.
 
     Raises:
         As :func:`raftlog.write_topic`: dead letters for what only this table refuses cannot be written.
@@ -49,4 +51,5 @@ def prepare_for_table(
             typed = typed.for_table(table, widens, is_direct)
             write_further_dead_letters(source, typed)
         source.typed = replace(typed, marked=typed.marked + more)
-    return replace(origin_of(ds), needed=tuple(f"_{name}" for name in needed), added=tuple(added))
+    marked = tuple(f"_{name}" for name in needed)
+    return replace(origin_of(ds), needed=marked, added=tuple(added), exact=frozenset(exact))

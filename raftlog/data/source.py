@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import ray
 import ray.data
+import ray.util.client
 from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
 from raftlog.client.extension import client_of, connect, io_thread
 from raftlog.data.archive_spans import find_archived, spare_brokers
+from raftlog.data.read_note import ReadNote
 from raftlog.data.reading import read_span, schema_of
 from raftlog.data.spans import Offsets, Span, Where, estimate_sizes, find_spans, offsets_of_spans, split_spans
 from raftlog.data.surveying import survey
@@ -189,6 +191,7 @@ def read_topic(
     **options: Any,
 ) -> ray.data.Dataset:
     """See :func:`raftlog.read_topic`."""
+    check_ray()
     names = [topics] if isinstance(topics, str) else list(topics)
     checked, wanted = check_isolation(isolation), check_columns(columns, schema is not None)
     if on_error == "dead-letters":
@@ -220,15 +223,26 @@ def dataset_of(source: TopicDatasource, options: dict[str, Any]) -> ray.data.Dat
     By default Ray asks for 200 tasks, most of which would take longer to start than to run. If it gets fewer
     tasks than it asks for, it does not fuse the next operator into them. So the number is set explicitly.
     """
+    if not ray.is_initialized():
+        ray.init()  # as Ray Data would
+    check_ray()
     if not options.keys() & {"override_num_blocks", "parallelism"}:
         options = options | {"override_num_blocks": source.task_count(_cpus())}
     ds: ray.data.Dataset = ray.data.read_datasource(source, **options)
+    ReadNote(source.group, None if source.typed is None else source.typed.described).attach(ds)
     return ds
 
 
+def check_ray() -> None:
+    """Raise ConfigError on a Ray Client, where Ray Data fails without saying why."""
+    if ray.util.client.ray.is_connected():
+        raise ConfigError(
+            "Ray Data does not run over Ray Client (ray://)",
+            hint="run the pipeline on the cluster: with `ray job submit`, or within a @ray.remote function",
+        )
+
+
 def _cpus() -> int:
-    if not ray.is_initialized():
-        ray.init()  # as Ray Data would
     resources: dict[str, float] = ray.cluster_resources()
     return max(int(resources.get("CPU", 1)), 1)
 

@@ -27,7 +27,14 @@ from raftlog.data.archive_spans import spare_brokers
 from raftlog.data.followed import Followed, OpenBatch, followed_by, nearest_ahead
 from raftlog.data.reading import wait_for_records
 from raftlog.data.sink import check_group_position
-from raftlog.data.source import Isolation, TopicDatasource, check_columns, check_isolation, dataset_of
+from raftlog.data.source import (
+    Isolation,
+    TopicDatasource,
+    check_columns,
+    check_isolation,
+    check_ray,
+    dataset_of,
+)
 from raftlog.data.spans import Span, Where, estimate_sizes, find_spans, offsets_of_spans
 from raftlog.data.unfit import write_dead_letters
 from raftlog.data.value_types import Typing, typing_of
@@ -94,10 +101,12 @@ class DatasetStream(Iterator[ray.data.Dataset]):
 
     def __next__(self) -> ray.data.Dataset:
         self._commit_previous()
-        spans = self._next_spans()
-        if spans is None:
+        unread = self._wait_for_batch()
+        if unread is None:
             raise StopIteration
-        typed = None if self._typing is None else self._typing.of(self._log, spans, self._isolation)
+        # The types are those of all that has come, so they do not depend on where this batch ends.
+        typed = None if self._typing is None else self._typing.of(self._log, unread, self._isolation)
+        spans = limit_spans(self._up_to_table(unread), self._rows_max, self._bytes_max)
         if typed is not None and typed.on_error == "dead-letters":
             write_dead_letters(self._log, spans, self._isolation, typed, self._group)
         source = TopicDatasource(
@@ -128,8 +137,8 @@ class DatasetStream(Iterator[ray.data.Dataset]):
 
     # -- the next batch --------------------------------------------------------------------------------------
 
-    def _next_spans(self) -> list[Span] | None:
-        """Wait for the next batch. Returns what it reads, or None at the end of the stream."""
+    def _wait_for_batch(self) -> list[Span] | None:
+        """Wait until the next batch is due. Returns all that is unread, or None at the end of the stream."""
         since: float | None = None
         while not self._stopped.is_set():
             spans = self._unread_spans()
@@ -140,7 +149,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
                 sized = self._runtime.io.call(self._sized(spans))
                 full = rows >= self._rows_max or sum(each.size for each in sized) >= self._bytes_max
                 if full or self._ends is not None or now - since >= self._seconds_max:
-                    return limit_spans(self._up_to_table(sized), self._rows_max, self._bytes_max)
+                    return sized
                 self._stopped.wait(min(POLL_S, self._seconds_max / 4))
             elif self._asks_tables(now):
                 return spans
@@ -241,6 +250,7 @@ def stream(
         raise ConfigError(f"{max_rows=}, {max_bytes=} and {max_seconds=} must all be above 0")
     if until not in (None, "end"):
         raise ConfigError(f"until={until!r} must be None or 'end'")
+    check_ray()
     wanted = check_columns(columns, schema is not None)
     names = [topics] if isinstance(topics, str) else list(topics)
     return DatasetStream(

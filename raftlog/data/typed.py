@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 import pyarrow.compute as pc
 
 from raftlog.data.naming import ERROR, RAW_KEY, TOMBSTONE, VALUE, Naming, column_for
+from raftlog.data.read_note import Columns
 from raftlog.errors import ConfigError, DeserializationError, InvalidRecord
 from raftlog.record.arrow import np, pa
 from raftlog.record.columns import SCHEMA
-from raftlog.schemas.inferring import Widens, never, schema_for, settles
+from raftlog.schemas.inferring import Widens, never, schema_for, settled
 from raftlog.schemas.json_schema import JsonSchema
 from raftlog.schemas.keys import Keys
 from raftlog.schemas.value_schema import ValueSchema, decode_present, spread, take_rows
@@ -88,9 +89,18 @@ class TypedValues:
             fields += [pa.field(RAW_KEY, pa.binary())] if self.keys is not None else []
         return pa.schema(fields)
 
+    @property
+    def described(self) -> Columns:
+        """What writers have to know of its columns."""
+        fields = self.seen["value"].fields if "value" in self.seen else {}
+        shapes = {column: fields[name] for column, name in self.naming.fields.items() if name in fields}
+        return Columns(self.arrow_schema, self.naming, shapes)
+
     def with_seen(self, seen: Seen) -> TypedValues:
-        """The same for more records."""
-        return self._inferred(seen, {}, never)
+        """The same for more records, as if the read had had them from the start."""
+        schema = schema_for(seen["value"]) if "value" in seen else self.schema
+        keys = Keys(schema_for(seen["key"])) if "key" in seen else self.keys
+        return replace(self, schema=schema, keys=keys, seen=seen)
 
     def for_table(self, table: pa.Schema, widens: Widens, is_direct: bool) -> TypedValues:
         """The same with the types of a table, where the user has given none.
@@ -103,17 +113,14 @@ class TypedValues:
         names = zip(columns, self.naming.in_table(columns, table.names), strict=True)
         present = {one: table.field(other).type for one, other in names if other in table.names}
         if not is_direct:
-            shapes = self.seen["value"].fields if "value" in self.seen else {}
-            present = {
-                column: present[column]
-                for column, name in self.naming.fields.items()
-                if column in present and name in shapes and settles(shapes[name], present[column])
-            }
+            shapes = self.described.shapes
+            parts = {each: settled(shapes[each], kind) for each, kind in present.items() if each in shapes}
+            present = {each: kind for each, kind in parts.items() if kind is not None}
             widens = never
-        return self._inferred(self.seen, present, widens)
+        return self._inferred(present, widens)
 
-    def _inferred(self, seen: Seen, present: dict[str, pa.DataType], widens: Widens) -> TypedValues:
-        schema, keys = self.schema, self.keys
+    def _inferred(self, present: dict[str, pa.DataType], widens: Widens) -> TypedValues:
+        schema, keys, seen = self.schema, self.keys, self.seen
         if "value" in seen:
             types = {
                 name: present[column] for column, name in self.naming.fields.items() if column in present
@@ -125,7 +132,7 @@ class TypedValues:
                 each.name: each.type for kind in kinds if isinstance(kind, pa.StructType) for each in kind
             }
             keys = Keys(schema_for(seen["key"], types, widens, keys.schema.kind))
-        return replace(self, schema=schema, keys=keys, seen=seen)
+        return replace(self, schema=schema, keys=keys)
 
     def decode(self, table: pa.Table) -> tuple[pa.StructArray, pa.Array | None, dict[int, str]]:
         """The fields and typed keys of a table with the columns :attr:`wanted`, and why rows do not fit."""

@@ -20,6 +20,7 @@ from raftlog.data.typed import TypedValues
 from raftlog.record.arrow import pa
 from raftlog.record.columns import SCHEMA
 from raftlog.record.types import Record
+from raftlog.schemas.inferring import with_room
 from raftlog.schemas.json_rows import Unfit
 
 if TYPE_CHECKING:
@@ -76,10 +77,20 @@ def write_further_dead_letters(source: TopicDatasource, typed: TypedValues) -> N
         As :func:`raftlog.write_topic`.
     """
     done, (bootstrap, spans, isolation) = source.declared, source.place
-    if done is not None and typed.on_error == "dead-letters" and typed.arrow_schema != done.arrow_schema:
+    if done is not None and typed.on_error == "dead-letters" and not _takes_the_same(typed, done):
         assert bootstrap is not None, "only streams have dead letters"
         assert source.group is not None, "only streams have dead letters"
         write_dead_letters(connect.log_of(bootstrap), spans, isolation, typed, source.group, done)
+
+
+def _takes_the_same(typed: TypedValues, done: TypedValues) -> bool:
+    """Whether the types differ only in doubles for integers that fit there."""
+    shapes = done.described.shapes
+    return typed.arrow_schema.names == done.arrow_schema.names and all(
+        new.type == old.type
+        or (old.name in shapes and new.type == with_room(old.name, old.type, shapes[old.name], None))
+        for new, old in zip(typed.arrow_schema, done.arrow_schema, strict=True)
+    )
 
 
 @dataclass(frozen=True)

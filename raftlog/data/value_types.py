@@ -92,6 +92,8 @@ class Typing:
         self._schemas = {name: self._ask(name) for name in self._given}
         self._seen: Seen = {name: Objects() for name, each in self._schemas.items() if each is None}
         self._inferred: dict[str, ValueSchema] = {}
+        self._looked_at: dict[tuple[bytes, int], range] = {}
+        """By topic id and partition, offsets that ``_seen`` covers."""
         self._typed()
 
     def of(self, log: Log | None, spans: Sequence[Span], isolation: str) -> TypedValues:
@@ -100,13 +102,26 @@ class Typing:
         for name, given in self._given.items():
             if isinstance(given, Registry):
                 self._schemas[name] = self._ask(name)
-        self._seen = survey(log, spans, isolation, self._seen)
+        if self._seen:
+            self._survey(log, spans, isolation)
         if not self._is_stream:
             for name, objects in self._seen.items():
                 check_objects(objects, "schema" if name == "value" else "key_schema")
         typed = self._typed()
         self._warn_of_other_topics(typed.schema)
         return typed
+
+    def _survey(self, log: Log | None, spans: Sequence[Span], isolation: str) -> None:
+        """Look at those records that no earlier call had."""
+        looked_at, unseen = dict(self._looked_at), []
+        for span in spans:
+            known = looked_at.get((span.topic_id, span.partition), range(0))
+            if not known.start <= span.start <= known.stop:
+                known = range(span.start, span.start)
+            if known.stop < span.end:
+                unseen.append(span.between(known.stop, span.end))
+                looked_at[span.topic_id, span.partition] = range(known.start, span.end)
+        self._seen, self._looked_at = survey(log, unseen, isolation, self._seen), looked_at
 
     def _ask(self, name: str) -> ValueSchema | None:
         return schema_of(self._given[name], self._topics[0], name == "key")

@@ -4,10 +4,11 @@ the table for which they are.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import pyarrow.compute as pc
 
@@ -20,6 +21,8 @@ from raftlog.schemas.shapes import INT32_MAX, Objects, Shape
 
 Widens: TypeAlias = Callable[[pa.DataType, pa.DataType], bool]
 """Whether a table can change a column from one type to the other."""
+
+_IDENTIFIER: Final = re.compile(r"(?i:(^|[\W_])ids?)$|[a-z0-9]I[dD]s?$")
 
 
 def never(present: pa.DataType, wider: pa.DataType) -> bool:
@@ -70,20 +73,66 @@ def schema_for(
     return JsonSchema(_closed(fields), more_fields=False)
 
 
-def settles(shape: Shape, present: pa.DataType) -> bool:
-    """Whether values have different types, one of which is that of a table's column: the others are stray."""
+def settled(shape: Shape, present: pa.DataType) -> pa.DataType | None:
+    """Those parts of a column's type that some values have and others cannot have: the others are stray.
+    None: there is no such part."""
     kinds = pa.types
+    if kinds.is_struct(present) and shape.kinds == {dict} and shape.any_name is None:
+        parts = {each.name: settled(shape.names.get(each.name, Shape()), each.type) for each in present}
+        known = {name: each for name, each in parts.items() if each is not None}
+        return pa.struct(known) if known else None
+    if is_list(present) and shape.kinds == {list}:
+        item = settled(shape.items or Shape(), present.value_type)
+        return None if item is None else pa.list_(item)
+    if kinds.is_floating(present) and shape.largest > EXACT_MAX:
+        return present
     checks = {
-        int: kinds.is_integer,
-        float: kinds.is_floating,
-        bool: kinds.is_boolean,
-        dict: kinds.is_struct,
-        list: is_list,
+        int: (kinds.is_integer, kinds.is_floating, kinds.is_decimal),
+        float: (kinds.is_floating, kinds.is_decimal),
+        bool: (kinds.is_boolean,),
+        dict: (kinds.is_struct, kinds.is_map),
+        list: (is_list,),
     }
-    found = shape.kinds | ({float} if int in shape.kinds else set())
-    return _narrowest(shape).takes_any and any(
-        check(present) for kind, check in checks.items() if kind in found
-    )
+    has_some = any(check(present) for kind in shape.kinds for check in checks.get(kind, ()))
+    return present if has_some and _narrowest(shape).takes_any else None
+
+
+def with_room(name: str, given: pa.DataType, shape: Shape, present: pa.DataType | None) -> pa.DataType:
+    """The type with which a field goes to a table: numbers that are new there are doubles.
+
+    JSON has one kind of number, and 10 may be followed by 10.5. Neither Iceberg nor Delta can promote a long
+    to a double, so the column is one from the start. Identifiers stay integers, and so does what a double
+    cannot hold.
+
+    Args:
+        name: of the field.
+        given: its type in the rows.
+        shape: what its values were.
+        present: its type in the table.
+    """
+    kinds = pa.types
+    if present is not None and kinds.is_null(present):
+        present = None
+    if given == pa.int64() and present is None:
+        is_number = int in shape.kinds and shape.largest <= EXACT_MAX and not _IDENTIFIER.search(name)
+        return pa.float64() if is_number else given
+    if kinds.is_struct(given) and (present is None or kinds.is_struct(present)):
+        parts = {each.name: each.type for each in present or ()}
+        return pa.struct(
+            each.with_type(
+                with_room(each.name, each.type, shape.names.get(each.name, Shape()), parts.get(each.name))
+            )
+            for each in given
+        )
+    if kinds.is_map(given) and (present is None or kinds.is_map(present)):
+        inner = None if present is None else present.item_type
+        item = with_room(name, given.item_type, shape.of_all_names(), inner)
+        return given if item == given.item_type else pa.map_(given.key_type, item)
+    if is_list(given) and (present is None or is_list(present)):
+        inner = None if present is None else present.value_type
+        item = with_room(name, given.value_type, shape.items or Shape(), inner)
+        return given if item == given.value_type else pa.list_(item)
+    return given
 
 
 def _always(present: pa.DataType, wider: pa.DataType) -> bool:

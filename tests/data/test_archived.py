@@ -27,6 +27,7 @@ from raftlog.data import archived, reading, source
 from raftlog.data.archive_spans import spare_brokers
 from raftlog.data.reading import read_span
 from raftlog.data.spans import split_spans
+from raftlog.data.streaming import limit_spans
 from raftlog.errors import (
     ArchiveRefused,
     ConfigError,
@@ -327,8 +328,8 @@ def test_brokers_are_asked_only_for_what_they_alone_have(running: LocalCluster, 
 
 def test_a_stream_spares_brokers_too(running: LocalCluster, asked: list[int]) -> None:
     log = running.log
-    stream = raftlog.stream("orders", group="streams", until="end", max_rows=200, log=log)
-    (span,) = stream._next_spans() or ()
+    stream = raftlog.stream("orders", group="streams", until="end", log=log)
+    (span,) = limit_spans(stream._wait_for_batch() or (), 200, 1 << 30)
     assert span.end == span.archived_end == 200
     assert read(log, span) == [*range(200)]
     assert asked == []

@@ -162,7 +162,7 @@ def test_reading_for_a_table_on_ray(log, topic, monkeypatch, caplog) -> None:
         batch = next(raftlog.stream(topic, group="g", schema="json", on_error="dead-letters", log=log))
     origin = prepare_for_table(batch, table, record_columns=["tombstone"])
     assert (origin.is_direct, origin.added) == (True, ("_tombstone",))
-    rows = origin.for_table(pa.Table.from_pylist(batch.take_all()), table.names)
+    rows = origin.for_table(pa.Table.from_pylist(batch.take_all()), table)
     assert rows.select(["_offset", "_tombstone", "value"]).to_pydict() == {
         "_offset": [1, 2],
         "_tombstone": [True, False],

@@ -91,3 +91,10 @@ def test_who_died_with_its_offsets_staged_is_followed(
     error: Any = raised.value
     assert error.fatal or error.abortable
     producer.close()
+
+
+def test_ray_client_is_refused(log: raftlog.Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ray.util.client.ray.is_connected", lambda: True)
+    for read in (raftlog.read_topic, raftlog.stream):
+        with pytest.raises(raftlog.errors.ConfigError, match="does not run over Ray Client"):
+            read("orders", group="clients", log=log)

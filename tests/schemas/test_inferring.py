@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftlog.errors import ConfigError
-from raftlog.schemas.inferring import infer_schema, schema_for
+from raftlog.schemas.inferring import infer_schema, schema_for, settled, with_room
 from raftlog.schemas.shapes import Objects
 from tests.random_inputs import inputs
 
@@ -105,6 +105,39 @@ def test_a_table_may_widen() -> None:
     assert column([1], pa.int32(), **always)[0] == pa.int32()
     assert column([2**40], pa.int32(), **always) == (pa.int64(), [2**40], {})
     assert column([1, 1.5], pa.int64(), **always) == (pa.float64(), [1.0, 1.5], {})
+
+
+def shape_of(*values):
+    seen = Objects()
+    seen.learn(texts(*({"x": each} for each in values)))
+    return seen.fields["x"], schema_for(seen).kind.field("x").type
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "present", "kind"),
+    [
+        ("price", 10, None, pa.float64()),
+        ("paid", [10], None, pa.list_(pa.float64())),
+        ("price", 10, pa.int64(), pa.int64()),
+        ("nanoseconds", 2**60, None, pa.int64()),
+        *((name, 10, None, pa.int64()) for name in ("id", "ID", "user_id", "userId", "orderIDs")),
+        (
+            "x",
+            {"a": 1, "b": 1},
+            pa.struct({"a": pa.int64()}),
+            pa.struct({"a": pa.int64(), "b": pa.float64()}),
+        ),
+    ],
+)
+def test_numbers_that_are_new_in_a_table_may_get_fractions(name, value, present, kind) -> None:
+    shape, given = shape_of(value)
+    assert with_room(name, given, shape, present) == kind
+
+
+def test_a_table_settles_what_is_stray_within_a_field() -> None:
+    shape, _ = shape_of({"zip": 1, "day": "1 May", "n": [2**60]}, {"zip": "n/a"})
+    table = {"zip": pa.float64(), "day": pa.date32(), "n": pa.list_(pa.float64())}
+    assert settled(shape, pa.struct(table)) == pa.struct({"zip": table["zip"], "n": table["n"]})
 
 
 NAMES = st.sampled_from(["a", "b", 'q"', "é"])

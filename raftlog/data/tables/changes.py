@@ -82,6 +82,11 @@ class Keyed:
             return ("key", "tombstone")
         return ("key",) if RECORD_KEY in self.key else ()
 
+    @property
+    def exact(self) -> tuple[str, ...]:
+        """Columns whose integers stay integers: keys, and rows of a database, which has types."""
+        return ("before", "after", "payload") if self.is_debezium else self.key
+
     def split(self, rows: pa.Table, added: Sequence[str], target: pa.Schema) -> tuple[pa.Table, np.ndarray]:
         """The rows as the table is to have them, and for each whether it deletes. Then only its key counts.
 

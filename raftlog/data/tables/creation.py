@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -18,6 +19,12 @@ class Creation:
     schema: pa.Schema | None = None
     """None: the first rows say."""
     partition_by: tuple[str, ...] = ()
+
+    @property
+    def partition_columns(self) -> list[str]:
+        """The columns by which, or by a part of which, it is partitioned."""
+        names = [partition_field(each)[0] for each in self.partition_by]
+        return [*names, *(name.partition(".")[0] for name in names)]
 
     def columns(self, rows: pa.Schema) -> pa.Schema:
         """The first columns of a table for such rows, with types that tables have."""
@@ -47,3 +54,12 @@ def check_partitioning(columns: Sequence[str], schema: pa.Schema) -> None:
                 f"partition_by= names {name!r}, and the table would have {', '.join(schema.names)}",
                 hint="a column that is null in all first rows needs create= with a schema",
             )
+
+
+def partition_field(text: str) -> tuple[str, str]:
+    """The column and the transform of ``region``, ``day(at)`` or ``bucket(16, id)``."""
+    if found := re.fullmatch(r"(year|month|day|hour)\(\s*(.+?)\s*\)", text):
+        return found[2], found[1]
+    if found := re.fullmatch(r"(bucket|truncate)\(\s*([1-9]\d*)\s*,\s*(.+?)\s*\)", text):
+        return found[3], f"{found[1]}[{found[2]}]"
+    return text, "identity"

@@ -79,4 +79,4 @@ def write_delta(
 ) -> None:
     """See :func:`raftlog.write_delta`."""
     table = DeltaLog(uri, storage_options, creation=creation)
-    write_table(ds, TasksTarget(table, _files_of, keyed, options), commit, log)
+    write_table(ds, TasksTarget(table, _files_of, creation, keyed, options), commit, log)

@@ -14,7 +14,6 @@ transaction of its own, and what the catalog raises is hidden from pyiceberg.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
@@ -22,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 import pyarrow as pa
 
 from raftlog.data.tables.attempts import ATTEMPTS, COMMIT_TIMEOUT_S, LOAD_TIMEOUT_S, Attempts, GaveUp
-from raftlog.data.tables.creation import Creation, check_partitioning
+from raftlog.data.tables.creation import Creation, check_partitioning, partition_field
 from raftlog.data.tables.fitting import additional_fields
 from raftlog.data.tables.positions import Positions, Step
 from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, TransactionAborted
@@ -54,11 +53,13 @@ AnyCatalog: TypeAlias = Catalog | Mapping[str, Any] | str | None
 TIDY: Final = {"write.metadata.delete-after-commit.enabled": "true"}
 """What a table gets unless it says otherwise: each commit leaves a file with all snapshots so far."""
 MERGES: Final = "commit.manifest-merge.enabled"
-_REFUSALS: Final = (
+REFUSALS: Final = (
     exceptions.BadRequestError,
     exceptions.ForbiddenError,
     exceptions.NoSuchTableError,
+    exceptions.NotInstalledError,
     exceptions.OAuthError,
+    exceptions.ResolveError,
     exceptions.UnauthorizedError,
     exceptions.ValidationError,
     exceptions.ValidationException,
@@ -152,7 +153,7 @@ class IcebergTable:
 
     def _ask(self, attempt: Callable[[], T], what: str, seconds: float) -> T:
         try:
-            return self._attempts.repeat(attempt, what, seconds, _REFUSALS)
+            return self._attempts.repeat(attempt, what, seconds, REFUSALS)
         except GaveUp as gave_up:
             raise ConnectionLost(f"the catalog of {self} does not answer ({gave_up})") from gave_up
 
@@ -221,14 +222,14 @@ class IcebergTable:
                 return self._commit(table, written, positions, tried)
             except _Unanswered as unanswered:
                 error = unanswered.error
-            refused = isinstance(error, _REFUSALS)
+            refused = isinstance(error, REFUSALS)
             if refused and self._has_any(self._load().metadata, tried, step):
                 return None  # only the answer was wrong
             in_doubt = in_doubt or not (refused or isinstance(error, exceptions.CommitFailedException))
             raise error
 
         try:
-            self._attempts.repeat(attempt, f"commit to {self}", COMMIT_TIMEOUT_S, _REFUSALS)
+            self._attempts.repeat(attempt, f"commit to {self}", COMMIT_TIMEOUT_S, REFUSALS)
         except GaveUp as gave_up:
             if in_doubt:
                 raise CommitInDoubt(
@@ -323,7 +324,7 @@ def _catalog_of(given: AnyCatalog) -> Catalog:
 
 def _create(catalog: Catalog, name: str, schema: pa.Schema, partition_by: Sequence[str]) -> None:
     """Create a table, and its namespace, in one commit with its partitioning."""
-    fields = [_partition_field(each) for each in partition_by]
+    fields = [partition_field(each) for each in partition_by]
     check_partitioning([column for column, _ in fields], schema)
     catalog.create_namespace_if_not_exists(Catalog.namespace_from(name))
     try:
@@ -334,12 +335,3 @@ def _create(catalog: Catalog, name: str, schema: pa.Schema, partition_by: Sequen
     except (TypeError, ValueError, UnsupportedPyArrowTypeException) as error:
         raise ConfigError(f"table {name} cannot be made for these rows: {error}") from error
     txn.commit_transaction()
-
-
-def _partition_field(text: str) -> tuple[str, str]:
-    """The column and the transform of ``region``, ``day(at)`` or ``bucket(16, id)``."""
-    if found := re.fullmatch(r"(year|month|day|hour)\(\s*(.+?)\s*\)", text):
-        return found[2], found[1]
-    if found := re.fullmatch(r"(bucket|truncate)\(\s*([1-9]\d*)\s*,\s*(.+?)\s*\)", text):
-        return found[3], f"{found[1]}[{found[2]}]"
-    return text, "identity"

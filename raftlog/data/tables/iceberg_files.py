@@ -1,19 +1,20 @@
-"""Lets Ray's tasks write the data files of an Iceberg table. Ray's own datasink does that; the commit is
-ours."""
+"""Lets Ray's tasks write the data files of an Iceberg table."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 import pyarrow as pa
-from ray.data._internal.datasource.iceberg_datasink import IcebergDatasink
 
+from raftlog.data.tables.attempts import ATTEMPTS, LOAD_TIMEOUT_S, GaveUp
 from raftlog.data.tables.fitting import with_columns
-from raftlog.data.tables.iceberg import AnyCatalog, IcebergTable, Written
-from raftlog.data.tables.iceberg_nulls import keep_nulls
-from raftlog.data.tables.iceberg_removal import Removal, files_with
+from raftlog.data.tables.iceberg import REFUSALS, AnyCatalog, IcebergTable, Written
+from raftlog.data.tables.iceberg_data import files_with
+from raftlog.data.tables.iceberg_removal import Removal
 from raftlog.data.tables.running import TasksTarget
 from raftlog.data.tables.writing import write_table
+from raftlog.errors import ConnectionLost
 
 if TYPE_CHECKING:
     import ray.data
@@ -24,9 +25,11 @@ if TYPE_CHECKING:
     from raftlog.data.tables.changes import Changes, Keyed
     from raftlog.data.tables.creation import Creation
 
+_REFUSALS: Final = (*REFUSALS, PermissionError)
 
-class IcebergFiles(IcebergDatasink):
-    """Ray's datasink without its commit. See :class:`~raftlog.data.tables.running.Files`.
+
+class IcebergFiles:
+    """See :class:`~raftlog.data.tables.running.Files`.
 
     Args:
         table: for which the files are.
@@ -35,7 +38,7 @@ class IcebergFiles(IcebergDatasink):
     widens = True
 
     def __init__(self, table: Table) -> None:
-        super().__init__(".".join(table.name()))
+        self._name = ".".join(table.name())
         self._io, self._table_metadata = table.io, table.metadata
         schema = table.schema()
         self.columns: pa.Schema = schema.as_arrow()
@@ -45,16 +48,19 @@ class IcebergFiles(IcebergDatasink):
         ]
 
     def write_rows(self, rows: pa.Table, ctx: Any) -> list[Any]:
-        keep_nulls()
-        return list(self.write([rows], ctx).data_files)
+        """Raises ConnectionLost if the store does not answer."""
+        write = partial(files_with, rows, self._table_metadata, self._io)
+        try:
+            return ATTEMPTS.repeat(write, f"write files of table {self._name}", LOAD_TIMEOUT_S, _REFUSALS)
+        except GaveUp as gave_up:
+            raise ConnectionLost(f"the store of table {self._name} takes no files ({gave_up})") from gave_up
 
     def written(self, files: list[Any]) -> Written:
         return Written(files, self._table_metadata)
 
     def changed(self, changes: Changes) -> Written:
         rows = with_columns(changes.rows, self.columns, self.partition_columns)
-        files = files_with(rows, self._table_metadata, self._io)
-        return Written(files, self._table_metadata, Removal(changes.keys))
+        return Written(self.write_rows(rows, None), self._table_metadata, Removal(changes.keys))
 
 
 def _files_of(table: IcebergTable) -> IcebergFiles | None:
@@ -75,4 +81,4 @@ def write_iceberg(
 ) -> None:
     """See :func:`raftlog.write_iceberg`."""
     table = IcebergTable(name, catalog, branch=branch, creation=creation)
-    write_table(ds, TasksTarget(table, _files_of, keyed, options), commit, log)
+    write_table(ds, TasksTarget(table, _files_of, creation, keyed, options), commit, log)

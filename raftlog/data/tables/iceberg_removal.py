@@ -7,16 +7,13 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyiceberg.expressions import AlwaysTrue, And, GreaterThanOrEqual, LessThanOrEqual
-from pyiceberg.io.pyarrow import ArrowScan, _dataframe_to_data_files
 
 from raftlog.data.tables.changes import without
-from raftlog.data.tables.iceberg_nulls import keep_nulls
+from raftlog.data.tables.iceberg_data import files_with, rows_in
 
 if TYPE_CHECKING:
-    from pyiceberg.io import FileIO
     from pyiceberg.manifest import DataFile
     from pyiceberg.table import FileScanTask, Table
-    from pyiceberg.table.metadata import TableMetadata
     from pyiceberg.table.snapshots import Snapshot
 
 
@@ -57,21 +54,13 @@ class Removal:
         return And(AlwaysTrue(), *bounds) if bounds else AlwaysTrue()
 
     def _rewrite(self, table: Table, task: FileScanTask) -> list[DataFile] | None:
-        def read(schema: Any) -> pa.Table:
-            return ArrowScan(table.metadata, table.io, schema, AlwaysTrue()).to_table([task])
-
-        keep_nulls()
-        keys = read(table.schema().select(*self._keys.column_names))
+        keys = rows_in(table, task, table.schema().select(*self._keys.column_names))
         kept = without(keys, self._keys)
         if len(kept) == len(keys):
             return None
-        return files_with(read(table.schema()).take(kept), table.metadata, table.io) if len(kept) else []
-
-
-def files_with(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> list[DataFile]:
-    """Write rows that fit a table to new files."""
-    keep_nulls()
-    return list(_dataframe_to_data_files(metadata, rows, io)) if len(rows) else []
+        if not len(kept):
+            return []
+        return files_with(rows_in(table, task, table.schema()).take(kept), table.metadata, table.io)
 
 
 def _has_literals(kind: pa.DataType) -> bool:

@@ -51,7 +51,7 @@ class FilesOfTasks(Datasink[dict[str, pa.Schema]]):
         folder = ParquetFolder(self._url)
         files = {}
         for block in tables_of(blocks):
-            rows = self._origin.for_table(block, self._columns.names)
+            rows = self._origin.for_table(block, self._columns)
             if columns := extended(self._columns, rows.schema):
                 rows = with_columns(fit(rows, columns), columns, columns.names).select(columns.names)
                 rows = rows.cast(columns)

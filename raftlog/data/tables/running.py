@@ -15,6 +15,7 @@ from ray.data.datasource import Datasink
 from raftlog.data.origin import Origin, prepare_for_table
 from raftlog.data.sink import all_or_nothing
 from raftlog.data.tables.changes import Changes, Keyed, combined
+from raftlog.data.tables.creation import Creation
 from raftlog.data.tables.fitting import fit, lacking, with_columns
 from raftlog.data.typed import plain_column
 from raftlog.errors import ConfigError, InvalidRecord
@@ -114,7 +115,7 @@ class _Sink(Datasink[_Result]):
     def _named(self, rows: pa.Table) -> tuple[pa.Table, list[str]]:
         """Rows with the names that the table has for them, and the columns that are not for the table."""
         extra = [name for name in self._origin.added if name in rows.column_names]
-        named = self._origin.for_table(rows.drop_columns(extra), self._columns.names)
+        named = self._origin.for_table(rows.drop_columns(extra), self._columns)
         added = [name for name in extra if name not in named.column_names]
         for name in added:
             named = named.append_column(name, rows.column(name))
@@ -159,6 +160,7 @@ class TasksTarget(Generic[W]):
     Args:
         table: commits what they have written.
         files_of: returns what writes files for the table as it is now; None: it is yet to be created.
+        creation: how that is done.
         keyed: how rows replace and delete others. None: they are appended.
         options: of ``Dataset.write_datasink``.
     """
@@ -167,11 +169,13 @@ class TasksTarget(Generic[W]):
         self,
         table: Table[W],
         files_of: Callable[[Any], Files[W] | None],
+        creation: Creation | None,
         keyed: Keyed | None,
         options: dict[str, Any],
     ) -> None:
         self._table = table
         self._files_of = files_of
+        self._creation = creation or Creation()
         self._keyed = keyed
         self._options = options
 
@@ -187,6 +191,9 @@ class TasksTarget(Generic[W]):
         added: list[pa.Schema] = []
         while True:
             files = self._files_of(self._table)
+            if files is None and self._creation.schema:  # before the rows are read, since it says their types
+                self._add(pa.schema([]), added)
+                continue
             sink = _Sink(files, self._keyed, self._prepare(ds, files))
             if foreseen := sink.foreseen():
                 self._add(pa.schema(foreseen), added)
@@ -207,10 +214,11 @@ class TasksTarget(Generic[W]):
         """Let the Dataset read with the table's types, and what changes need of records."""
         keyed = self._keyed
         needed = () if keyed is None else keyed.record_columns
+        exact = [*self._creation.partition_columns, *(() if keyed is None else keyed.exact)]
         if files is None:
-            return prepare_for_table(ds, None, record_columns=needed)
+            return prepare_for_table(ds, None, never, needed, exact)
         columns = files.columns if keyed is None else keyed.as_read(files.columns)
-        return prepare_for_table(ds, columns, _is_longer if files.widens else never, needed)
+        return prepare_for_table(ds, columns, _is_longer if files.widens else never, needed, exact)
 
     def _add(self, schema: pa.Schema, added: list[pa.Schema]) -> None:
         if schema in added:

@@ -6,7 +6,8 @@ table was rolled back. Such a Dataset is moved to where the table is, for this w
 be elsewhere again.
 
 A table without offsets begins where the Dataset does. So the group does not pass a batch of a stream that
-another table may still want: that is left to the stream, when it is asked for the next one.
+another table may still want: that is left to the stream, when it is asked for the next one. Nobody says when
+a ``read_topic`` is done, so there a new table begins with those that have got the same Dataset before it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from raftlog.client.extension import LOOKUP_TIMEOUT_S, client_of, connect
-from raftlog.data.followed import Extent, Followed, digest_of, followed_by, open_batches
+from raftlog.data.followed import Extent, Followed, digest_of, followed_by, open_batches, tables_of_read
+from raftlog.data.read_note import ReadNote, note_of
 from raftlog.data.sink import check_commit
 from raftlog.data.source import TopicDatasource, sources_of
 from raftlog.data.spans import Offsets, find_spans, offsets_of_spans
@@ -68,7 +70,7 @@ def write_table(ds: ray.data.Dataset, target: Target[Any], commit: Commit | None
         if commit is None:
             target.append(target.write(ds), None)
         else:
-            _Write(log or connect.connect(), target, *check_commit(commit, ds), sources).run(ds)
+            _Write(log or connect.connect(), target, *check_commit(commit, ds), sources, note_of(ds)).run(ds)
 
 
 @contextlib.contextmanager
@@ -88,10 +90,17 @@ class _Write:
     Args:
         offsets: of the Dataset as it was made.
         sources: what it reads.
+        note: of its read.
     """
 
     def __init__(
-        self, log: Log, target: Target[Any], group: str, offsets: Offsets, sources: Sequence[TopicDatasource]
+        self,
+        log: Log,
+        target: Target[Any],
+        group: str,
+        offsets: Offsets,
+        sources: Sequence[TopicDatasource],
+        note: ReadNote,
     ) -> None:
         offsets.starts = {name: start for name, start in offsets.starts.items() if name in offsets}
         self._log, self._target, self._group, self._given = log, target, group, offsets
@@ -103,10 +112,13 @@ class _Write:
             if name.topic not in offsets.topic_ids:
                 offsets.topic_ids[name.topic] = _topic_id(log, name.topic)
         self._batches = open_batches(group, offsets)
+        self._is_of_group = bool(self._movable or self._batches or note.group == group)
+        """The Dataset was not told where to begin."""
+        self._siblings = tables_of_read(group, note.id) if self._is_of_group and not self._batches else {}
         self._followed = followed_by(log, group, list(offsets))
         stored = target.positions(self._step_of(offsets)).offsets
         self._stored = {name: stored[place] for name in offsets if (place := self._place(name)) in stored}
-        self._begins = self._origins() | self._stored
+        self._begins = self._origins() | self._stored or self._beside_siblings()
         """Where the rows have to begin, as far as that is known."""
         self._passed = self._pass_what_is_gone()
 
@@ -120,11 +132,17 @@ class _Write:
         step = self._step_of(offsets)
         try:
             step.check(Positions({self._place(name): at for name, at in begins.items()}), str(self._target))
-        except StaleOffsets:  # the group is elsewhere, and so would be the next run
+        except StaleOffsets as stale:  # the group is elsewhere, and so would be the next run
             behind = {name: min(at, given.starts.get(name, at)) for name, at in begins.items()}
             self._tell_streams(begins)
             self._follow(behind if self._batches else begins, begins)
-            raise
+            if self._movable or self._batches or not (self._is_of_group and self._others()):
+                raise
+            raise StaleOffsets(
+                stale.message,
+                hint="the tables of this group are at different offsets, and materialized rows cannot begin "
+                "elsewhere: run it once without materialize(), and each table goes on where it is",
+            ) from None
         self._warn_of_late_start()
         step = replace(step, starts={**step.starts, **self._passed})
         if step.starts != step.ends:
@@ -133,18 +151,31 @@ class _Write:
                 self._follow(given.starts, offsets.starts)  # the next run might begin at another "latest"
             self._target.append(written, step)
         self._tell_streams(offsets)
+        self._siblings[self._table] = given.starts | self._origins()
         self._follow(given.starts if self._batches and not self._is_alone() else offsets, offsets)
 
     # -- where to begin --------------------------------------------------------------------------------------
 
     def _origins(self) -> dict[TopicPartition, int]:
         """Where the table of this name began, unless the Dataset was told to begin somewhere."""
-        is_of_group = self._movable or self._batches
         return {
             name: each.tables[self._table].origin
             for name, each in self._followed.items()
-            if self._table in each.tables and (is_of_group or self._given.starts.get(name) == each.offset)
+            if self._table in each.tables
+            and (self._is_of_group or self._given.starts.get(name) == each.offset)
         }
+
+    def _beside_siblings(self) -> dict[TopicPartition, int]:
+        """Where a new table begins if others have just got this Dataset: where they began, since a program
+        may have died between them and this one. If the group has followed further tables, this may be their
+        successor, as with a table for each day, and it does not get what they have."""
+        begins = {}
+        for name, start in self._given.starts.items() if self._siblings else ():
+            tables = self._followed.get(name, Followed(start)).tables
+            others = [each.position for table, each in tables.items() if table not in self._siblings]
+            origins = [each.get(name, start) for each in self._siblings.values()]
+            begins[name] = min(start, max(origins + others))
+        return {} if begins == self._given.starts else begins
 
     def _pass_what_is_gone(self) -> dict[Place, int]:
         """Begin with the first records that are left where the table's next ones are gone, if somebody has
@@ -223,6 +254,10 @@ class _Write:
             )
 
     # -- who follows -----------------------------------------------------------------------------------------
+
+    def _others(self) -> set[str]:
+        """The other tables that the group has followed."""
+        return {table for each in self._followed.values() for table in each.tables} - {self._table}
 
     def _is_alone(self) -> bool:
         """Whether this table, and no other, has got the batch before this one."""

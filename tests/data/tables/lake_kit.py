@@ -12,7 +12,7 @@ from deltalake import DeltaTable
 from pyiceberg.catalog import Catalog, load_catalog
 
 import raftlog
-from raftlog.data.tables.iceberg_nulls import keep_nulls
+from raftlog.data.tables.iceberg_data import rows_in
 
 
 class Lake:
@@ -33,8 +33,9 @@ class Lake:
 
     def table(self) -> pa.Table:
         if self.kind == "iceberg":
-            keep_nulls()
-            return self.catalog.load_table(self.name).scan().to_arrow()
+            table = self.catalog.load_table(self.name)
+            files = [rows_in(table, each, table.schema()) for each in table.scan().plan_files()]
+            return pa.concat_tables(files, promote_options="permissive")  # a scan would lose null lists
         if self.kind == "delta":
             return DeltaTable(self.name).to_pyarrow_table()
         files = [pyarrow.parquet.read_table(each) for each in raftlog.parquet_files(self.name)]

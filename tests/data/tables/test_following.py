@@ -44,6 +44,13 @@ class Pipeline:
                         raise Died
                     raftlog.write_parquet(rows, str(self.folder / table), commit=commit, log=self.log)
 
+    def run_once(self, *tables: str, materialize: bool = False) -> None:
+        """With read_topic."""
+        ds = raftlog.read_topic(self.name, group=self.name, columns=["value"], log=self.log)
+        commit, rows = (self.name, raftlog.offsets_of(ds)), ds.materialize() if materialize else ds
+        for table in tables:
+            raftlog.write_parquet(rows, str(self.folder / table), commit=commit, log=self.log)
+
     def fill(self, values: range, partitions: int = 2) -> None:
         fill(self.log, self.name, values, partitions)
 
@@ -72,6 +79,31 @@ def test_a_program_dies_between_two_tables(pipeline: Pipeline, materialize: bool
         pipeline.run("a", None, materialize=materialize)
         pipeline.run("a", "b", materialize=materialize)
         assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(start + 20)]
+
+
+@pytest.mark.parametrize("materialize", [False, True])
+def test_one_read_dies_between_two_tables(pipeline: Pipeline, materialize: bool) -> None:
+    for start in (0, 20):
+        pipeline.fill(range(start, start + 10))
+        pipeline.run_once("a", materialize=materialize)
+        pipeline.fill(range(start + 10, start + 20))
+        if materialize:
+            with pytest.raises(StaleOffsets) as raised:
+                pipeline.run_once("a", "b", materialize=True)
+            assert "once without materialize()" in str(raised.value.hint)
+        pipeline.run_once("a", "b")
+        assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(start + 20)]
+
+
+def test_one_read_into_a_table_for_each_day(pipeline: Pipeline) -> None:
+    pipeline.fill(range(10))
+    pipeline.run_once("all", "monday")
+    pipeline.fill(range(10, 20))
+    pipeline.run_once("all")  # and dies
+    pipeline.fill(range(20, 30))
+    pipeline.run_once("all", "tuesday")
+    found = [pipeline.numbers(each) for each in ("all", "monday", "tuesday")]
+    assert found == [[*range(30)], [*range(10)], [*range(10, 30)]]
 
 
 def test_one_of_two_tables_goes_back(pipeline: Pipeline) -> None:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import fastavro
 import pyarrow as pa
 import pyarrow.parquet
 import pytest
+from pyiceberg.manifest import DataFile, DataFileContent, FileFormat
 
 from raftlog.data.tables.creation import Creation
 from raftlog.data.tables.iceberg import IcebergTable, Written
-from raftlog.data.tables.iceberg_removal import Removal, files_with
+from raftlog.data.tables.iceberg_data import files_with, rows_in
+from raftlog.data.tables.iceberg_removal import Removal
 from raftlog.data.tables.positions import Place, Step
 from raftlog.errors import ConfigError
 from tests.data.tables.iceberg_kit import (
@@ -114,6 +117,36 @@ def test_a_snapshot_does_not_grow_with_the_partitions(catalog: HookedCatalog) ->
         assert len(list(fastavro.reader(file))) == 5, "other readers take the manifest list"
     roll_back(catalog, snapshots[1])
     assert position(catalog) == 20, "although no metadata file of that time is left"
+
+
+@pytest.mark.slow
+def test_many_partitions_take_no_more_metadata_than_one(tmp_path: Path) -> None:
+    """Their offsets cost the same with each commit, and the short ones of one partition more and more, since
+    each metadata file has all summaries. So what holds after 80 commits holds after a day's 1,440."""
+
+    def size_after(commits: int, partitions: int) -> int:
+        folder, random = tmp_path / f"{partitions:03}", Random(0)
+        table = table_in(make_catalog(folder))
+        starts = {Place(TOPIC_ID, each): 10**7 for each in range(partitions)}
+        for _ in range(commits):
+            ends = {place: at + random.randrange(900, 1100) for place, at in starts.items()}
+            table.append(written(table, range(0)), Step("lake", {TOPIC_ID: "orders"}, starts, ends))
+            starts = ends
+        assert table.positions(step(0, 0)).offsets == starts
+        return sum(each.stat().st_size for each in folder.glob("**/metadata/*"))
+
+    assert size_after(80, 500) <= size_after(80, 1)
+
+
+def test_rows_that_a_delete_file_names_do_not_come_back(catalog: HookedCatalog, tmp_path: Path) -> None:
+    write(catalog, 0, 5)
+    table = catalog.load_table(NAME)
+    (task,) = table.scan().plan_files()
+    path = str(tmp_path / "deletes.parquet")
+    pyarrow.parquet.write_table(pa.table({"file_path": [task.file.file_path] * 2, "pos": [1, 3]}), path)
+    kind = {"content": DataFileContent.POSITION_DELETES, "file_format": FileFormat.PARQUET}
+    task.delete_files = {DataFile.from_args(file_path=path, **kind)}
+    assert rows_in(table, task, table.schema())["number"].to_pylist() == [0, 2, 4]
 
 
 def test_a_table_may_keep_its_metadata(catalog: HookedCatalog) -> None:

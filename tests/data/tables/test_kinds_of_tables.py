@@ -90,6 +90,53 @@ def test_changes_of_debezium(log: raftlog.Log, tmp_path: Path, kind: str) -> Non
     assert lake.rows("id", "due", "city") == [(0, 1.5, None), (1, 2.0, "Bonn")]
 
 
+@pytest.mark.parametrize("kind", ["iceberg", "delta", "parquet"])
+def test_a_fraction_follows_whole_numbers(log: raftlog.Log, tmp_path: Path, kind: str) -> None:
+    """Also behind a transformation, where the table's types are not those of the rows."""
+    lake, topic = Lake(kind, tmp_path), f"fraction-{kind}"
+    creation = {} if kind == "parquet" else {"create": True}
+    values = [{"price": 10, "tax": {"a": 1}}, {"price": 10.5, "tax": {"a": 2, "b": 3}}, {"tax": {"b": 0.5}}]
+    for number, value in enumerate(values):
+        send(log, topic, (number, {"id": number, **value}))
+        for batch in raftlog.stream(
+            topic, group=topic, schema="json", record_columns=[], until="end", log=log
+        ):
+            rows = batch.map_batches(lambda same: same, batch_format="pyarrow") if number else batch
+            lake.write(rows, commit=(topic, raftlog.offsets_of(batch)), log=log, **creation)
+    assert lake.table().schema.field("id").type == pa.int64()
+    assert lake.rows("id", "price", "tax", "_error") == [
+        (0, 10, {"a": 1, "b": None}, None),
+        (1, 10.5, {"a": 2, "b": 3}, None),
+        (2, None, {"a": None, "b": 0.5}, None),
+    ]
+
+
+def test_types_do_not_depend_on_where_batches_end(log: raftlog.Log) -> None:
+    values = [{"n": 1, "x": 1}, {"n": 2, "x": "a"}, {"n": 2.5, "x": True, "late": 1}]
+    log.create_topic("borders")
+    with log.producer() as producer:
+        for value in values:
+            producer.send("borders", json.dumps(value).encode())
+    options: Any = {"schema": "json", "record_columns": [], "log": log}
+    batches = raftlog.stream("borders", group="borders", max_rows=1, until="end", **options)
+    whole = raftlog.read_topic("borders", **options).schema()
+    assert [each.schema() for each in batches] == [whole] * 3
+
+
+def test_materialized_rows_get_the_same_columns(log: raftlog.Log, tmp_path: Path) -> None:
+    send(log, "kept", (1, {"timestamp": "noon", "value": 20}))
+    ds, lakes = (
+        raftlog.read_topic("kept", schema="json", log=log),
+        [Lake("parquet", tmp_path, n) for n in "abc"],
+    )
+    lakes[0].write(ds)
+    lakes[1].write(ds.materialize())
+    assert lakes[1].table() == lakes[0].table()
+    assert lakes[1].rows("timestamp", "value") == [("noon", 20)]
+    lakes[2].write(ray.data.from_arrow(pa.table({"value_value": [1]})))
+    assert lakes[2].table().column_names == ["value_value"], "other Datasets know nothing of that read"
+
+
 def test_the_last_block_counts_and_new_columns_are_no_crash(tmp_path: Path) -> None:
     lake, logged = Lake("iceberg", tmp_path), []
     handler = logging.Handler(logging.ERROR)

@@ -11,7 +11,6 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-import pyarrow as pa
 import pytest
 import ray
 
@@ -23,7 +22,7 @@ from tests.data.tables.lake_kit import Lake
 from tests.data.week_kit import as_expected, expected, week
 
 PARTITIONS = 3
-KILLS = (2, 13, 18)
+KILLS = (8, 13, 18)
 """For each program that is killed, at which of its instants: one is before each commit, and one after."""
 
 
@@ -50,13 +49,13 @@ def die_at(fatal: int) -> None:
 
 
 def run_pipeline(log: raftlog.Log, folder: Path) -> None:
-    first = pa.schema({"value": pa.float64(), "count": pa.int64()})  # what the first batch would get wrong
     columns = ["key", "partition", "offset", "tombstone"]
     for batch in raftlog.stream(
         "week", group="week", schema="json", record_columns=columns, max_rows=220, until="end", log=log
     ):
         for lake, options in lakes(folder):
-            lake.write(batch, create=first, commit=("week", raftlog.offsets_of(batch)), log=log, **options)
+            create = None if lake.kind == "parquet" else True
+            lake.write(batch, create=create, commit=("week", raftlog.offsets_of(batch)), log=log, **options)
 
 
 @pytest.mark.ray
@@ -65,11 +64,11 @@ def run_pipeline(log: raftlog.Log, folder: Path) -> None:
 def test_every_value_equals_duckdbs(log: raftlog.Log, tmp_path: Path) -> None:
     records = [record for hour in week() for record in hour]
     log.create_topic("week", partitions=PARTITIONS)
-    with log.producer() as producer:
-        for key, value in records:
-            producer.send("week", value, key=key, partition=int(key) % PARTITIONS)
     (tmp_path / "cluster").write_bytes(pickle.dumps(log.bootstrap))
-    for fatal in KILLS:
+    for fatal, hours in zip(KILLS, (slice(0, 24), slice(24, 96), slice(96, None)), strict=True):
+        with log.producer() as producer:  # the tables are made when nobody knows what will come
+            for key, value in (record for hour in week()[hours] for record in hour):
+                producer.send("week", value, key=key, partition=int(key) % PARTITIONS)
         arguments = [ray.get_runtime_context().gcs_address, str(tmp_path), str(fatal)]
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         ran = subprocess.run(

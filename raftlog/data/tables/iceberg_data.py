@@ -1,0 +1,119 @@
+"""Writes and reads the data files of an Iceberg table, with pyiceberg's parts.
+
+Its own functions for that make an empty list or map of a null one if the items are structs, and take no
+argument by which that could be corrected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
+
+import numpy as np
+import pyarrow as pa
+from pyiceberg.io import pyarrow as arrow
+from pyiceberg.io.fileformat import FileFormatFactory
+from pyiceberg.manifest import DataFile, DataFileContent, FileFormat
+from pyiceberg.schema import sanitize_column_names, visit_with_partner
+from pyiceberg.table import TableProperties
+from pyiceberg.table.locations import load_location_provider
+from pyiceberg.typedef import Record
+from pyiceberg.utils.concurrent import ExecutorFactory
+
+if TYPE_CHECKING:
+    from pyiceberg.io import FileIO
+    from pyiceberg.partitioning import PartitionKey
+    from pyiceberg.schema import Schema
+    from pyiceberg.table import FileScanTask, Table
+    from pyiceberg.table.metadata import TableMetadata
+
+
+class _Projection(arrow.ArrowProjectionVisitor):
+    """Gives rows the columns of a schema, by their ids."""
+
+    def list(self, list_type: Any, list_array: Any, value_array: Any) -> Any:
+        return _with_nulls(super().list(list_type, list_array, value_array), list_array)
+
+    def map(self, map_type: Any, map_array: Any, key_result: Any, value_result: Any) -> Any:
+        return _with_nulls(super().map(map_type, map_array, key_result, value_result), map_array)
+
+
+def _with_nulls(made: pa.Array | None, given: pa.Array | None) -> pa.Array | None:
+    if given is None or made is None or made.null_count == given.null_count:
+        return made
+    return made.take(pa.array(np.arange(len(given)), mask=given.is_null().to_numpy(zero_copy_only=False)))
+
+
+def _projected(batch: pa.RecordBatch, given: Schema, wanted: Schema, **options: Any) -> pa.Table:
+    projection = _Projection(given, downcast_ns_timestamp_to_us=True, **options)
+    rows = visit_with_partner(wanted, batch, projection, arrow.ArrowAccessor(given))
+    return pa.Table.from_batches([pa.RecordBatch.from_struct_array(rows)])
+
+
+def files_with(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> list[DataFile]:
+    """Write rows that fit a table to new files, of its partitions and its size of files."""
+    schema, properties = metadata.schema(), metadata.properties
+    given, stored = arrow.pyarrow_to_schema(rows.schema, schema.name_mapping), sanitize_column_names(schema)
+    kind = FileFormat(properties.get(TableProperties.WRITE_FILE_FORMAT, "parquet"))
+    model, locations = FileFormatFactory.get(kind), load_location_provider(metadata.location, properties)
+
+    def write(portion: tuple[PartitionKey | None, list[pa.RecordBatch]]) -> DataFile:
+        key, batches = portion
+        path = locations.new_data_location(f"{uuid4()}.{model.file_extension()}", key)
+        output = io.new_output(path)
+        parts = [
+            _projected(each, given, stored, include_field_ids=True, format_model=model) for each in batches
+        ]
+        with model.create_writer(output, stored, properties) as writer:
+            writer.write(pa.concat_tables(parts))
+        return DataFile.from_args(
+            content=DataFileContent.DATA,
+            file_path=path,
+            file_format=kind,
+            partition=Record() if key is None else key.partition,
+            file_size_in_bytes=len(output),
+            spec_id=metadata.default_spec_id,
+            **writer.result().to_serialized_dict(),
+        )
+
+    return list(ExecutorFactory.get_or_create().map(write, _portions(rows, metadata))) if len(rows) else []
+
+
+def _portions(
+    rows: pa.Table, metadata: TableMetadata
+) -> Iterator[tuple[PartitionKey | None, list[pa.RecordBatch]]]:
+    """For each file its partition and its rows."""
+    size = metadata.properties.get(
+        TableProperties.WRITE_TARGET_FILE_SIZE_BYTES, TableProperties.WRITE_TARGET_FILE_SIZE_BYTES_DEFAULT
+    )
+    partitions: list[tuple[PartitionKey | None, pa.Table]] = [(None, rows)]
+    if not metadata.spec().is_unpartitioned():
+        found = arrow._determine_partitions(metadata.spec(), metadata.schema(), rows)
+        partitions = [(each.partition_key, each.arrow_table_partition) for each in found]
+    for key, some in partitions:
+        for batches in arrow.bin_pack_arrow_table(some, int(size)):
+            yield key, batches
+
+
+def rows_in(table: Table, task: FileScanTask, schema: Schema) -> pa.Table:
+    """Some columns of the rows of a data file, without those that delete files name."""
+    with table.io.new_input(task.file.file_path).open() as file:
+        fragment = arrow._get_file_format(task.file.file_format).make_fragment(file)
+        stored = arrow.pyarrow_to_schema(
+            fragment.physical_schema, table.name_mapping(), downcast_ns_timestamp_to_us=True
+        )
+        wanted = {each.field_id for each in schema.fields}
+        rows = fragment.to_table(columns=[each.name for each in stored.fields if each.field_id in wanted])
+    # a file need not have a column whose value its partition says
+    constants = arrow._get_column_projection_values(
+        task.file, schema, table.schema(), table.specs().get(task.file.spec_id), stored.field_ids
+    )
+    parts = [
+        _projected(each, stored, schema, projected_missing_fields=constants, allow_timestamp_tz_mismatch=True)
+        for each in rows.to_batches()
+    ]
+    rows = pa.concat_tables(parts, promote_options="permissive") if parts else schema.as_arrow().empty_table()
+    if deleted := arrow._read_all_delete_files(table.io, [task]).get(task.file.file_path):
+        return rows.take(np.setdiff1d(np.arange(len(rows)), np.concatenate([*map(np.asarray, deleted)])))
+    return rows
