@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from pydantic_core import PydanticUndefined
-
 from raftlog import kafka_settings
 from raftlog.config import (
     BrokerConfig,
@@ -48,8 +46,10 @@ _UNITS: Final = {
 _PAGE: Final = """\
 # Settings
 
-All settings, with their defaults. `none` means: no limit, or not set. A time or size is a text with its unit,
-such as `"7d"` or `"1GiB"`, or a number in the unit that the name has; {seconds} are seconds.
+All settings, with their defaults. `none` means: no limit, or not set. Times and sizes may be written with a
+unit: `500ms`, `90s`, `30m`, `2h`, `7d`, `1h30m`; `500MB`, `1GB` (10⁹ bytes), `1GiB` (2³⁰). In Python a
+`timedelta` does too. A bare number is milliseconds if the name has `_ms`, bytes if it has `_bytes`, and
+seconds for all other times.
 
 Kafka's dotted names work for producers, consumers and topics, too: `log.producer(linger_ms=0)` is
 `log.producer(**{{"linger.ms": 0}})`. Each entry has Kafka's name, and Kafka's default where that is
@@ -109,16 +109,13 @@ tools set them and look for them.
 
 
 def page() -> str:
-    seconds = " and ".join(f"`{name}`" for model in MODELS.values() for name in sorted(model.in_seconds))
     missing = table(["Kafka's setting", "here"], _missing())
-    return _PAGE.format(
-        seconds=seconds, missing=missing, **{place: joined(_entries(place)) for place in MODELS}
-    )
+    return _PAGE.format(missing=missing, **{place: joined(_entries(place)) for place in MODELS})
 
 
 def as_text(unit_of_number: str | None, value: object) -> str:
     """A default as people write it, with its unit."""
-    if value is None or value is PydanticUndefined:
+    if value is None:
         return "none"
     if isinstance(value, (str, Path)):
         return str(value)
@@ -141,7 +138,9 @@ def kafkas_name(model: type[Settings], name: str) -> str:
 def _entries(place: str) -> Iterator[str]:
     model = MODELS[place]
     for name, field in model.model_fields.items():
-        default = as_text(model.unit_of(name), field.default)
+        default = as_text(
+            model.unit_of(name), None if field.is_required() or field.default_factory else field.default
+        )
         if name in KAFKAS[place]:
             theirs, other = kafkas_name(model, name), KAFKAS[place][name]
         else:
