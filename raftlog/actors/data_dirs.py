@@ -11,7 +11,6 @@ from __future__ import annotations
 import enum
 import logging
 import os
-import shlex
 import tempfile
 import time
 import zlib
@@ -24,7 +23,7 @@ import msgspec
 from raftlog.environment import Environment, default_state_dir
 from raftlog.errors import DamagedData, DataNotFound
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
-from raftlog.telemetry.visible import shown_address
+from raftlog.telemetry.visible import shell_command, shown_address
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -229,8 +228,7 @@ def _not_found(cluster: str, known: Known, others: list[str]) -> DataNotFound:
     }.get(known.state, "and they are not there any more")
     also = f"; data of another cluster with that name are in {', '.join(others)}" if others else ""
     if place.archive and known.state is State.GONE:
-        also += (
-            f"; if they are lost, archive={place.archive!r} (--archive {shlex.quote(place.archive)}) goes on "
-            "from its archive"
-        )
+        name = None if cluster == "default" else cluster
+        start = shell_command("raftlog start", archive=place.archive, cluster=name)
+        also += f"; if they are lost, {start} goes on from its archive"
     return DataNotFound(f"{had}, {what}{also}", path=place.path)

@@ -39,7 +39,7 @@ _WORDS: Final = (
         "name the user with --user, and set RAFTLOG_PASSWORD or RAFTLOG_TOKEN",
     ),
     (re.compile(r"\b\w+=True \((--[\w-]+)\)"), r"\1"),  # \b: a long word is tried once, not from each letter
-    (re.compile(r"\b(?:move_)?archive=\S+ \((--(?:move-)?archive \S+)\)"), r"\1"),
+    (re.compile(r"\bmove_archive=\S+ \((--move-archive \S+)\)"), r"\1"),
     (re.compile(r"log\.create_topic takes (\w+)="), r"`raftlog topics create` takes --\1"),
     (re.compile(r"(--\w+)_(\w+)"), r"\1-\2"),
 )

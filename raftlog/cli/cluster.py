@@ -16,6 +16,7 @@ from raftlog.cli.status import brokers_table
 from raftlog.cli.tables import Table
 from raftlog.cli.topics import parse_settings
 from raftlog.errors import ConfigError
+from raftlog.units import about_size
 
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import ClusterDescription
@@ -251,9 +252,9 @@ def rebalance(
         "partition",
         "brokers",
         "to",
-        "MB to copy",
+        "to copy",
         "why",
-        right=frozenset({"partition", "MB to copy"}),
+        right=frozenset({"partition", "to copy"}),
         names=("topic",),
         spare=("why",),
     )
@@ -263,11 +264,11 @@ def rebalance(
             str(move.partition),
             " ".join(map(str, move.brokers)),
             " ".join(map(str, move.to)),
-            f"{move.bytes / 1e6:.1f}",
+            about_size(move.bytes),
             move.reason,
         )
     out.print(rows)
     out.print()
-    total = sum(move.bytes for move in moves) / 1e6
+    total = sum(move.bytes for move in moves)
     verb = "would change" if dry_run else "change"
-    out.print(f"{len(moves)} partitions {verb}, {total:.1f} MB to copy")
+    out.print(f"{len(moves)} partitions {verb}, {about_size(total)} to copy")

@@ -103,7 +103,7 @@ def test_data_that_are_gone_lead_to_the_archive(node: Path) -> None:
     shutil.rmtree(node / "a")
     with pytest.raises(DataNotFound) as caught:
         chosen()
-    assert re.search(r"if they are lost, --archive \S*bucket/folder'? goes on", for_shell(caught.value))
+    assert re.search(r"if they are lost, `raftlog start --archive \S*bucket/folder", for_shell(caught.value))
     assert "secret" not in str(caught.value)
 
 

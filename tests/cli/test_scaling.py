@@ -82,7 +82,7 @@ def test_a_drained_broker_holds_nothing() -> None:
 def test_the_plan_is_a_table(run: Run) -> None:
     shown = ok(run("rebalance", "--dry-run"))
     (row,) = [line.split() for line in shown.splitlines() if line.startswith("orders ")]
-    assert row == ["orders", "2", "0", "1", "2", "0", "1", "3", "5.0", "balance"]
-    assert "1 partitions would change, 5.0 MB" in shown
+    assert row == ["orders", "2", "0", "1", "2", "0", "1", "3", "5MB", "balance"]
+    assert "1 partitions would change, 5MB" in shown
     assert json.loads(ok(run("rebalance", "--dry-run", "--json")))[0]["to"] == [0, 1, 3]
     assert "nothing to move" in ok(run("rebalance"))

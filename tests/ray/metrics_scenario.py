@@ -28,8 +28,8 @@ from raftlog.client.log import Log
 
 CLUSTER = "metered"
 RECORDS = 1000
-PARTITIONS = 2 + 8 + 8
-"""Of orders, __groups and __transactions."""
+PARTITIONS = 2 + 2 + 8 + 8
+"""Of orders, jobs and its dead letters, __groups and __transactions."""
 AT_REST = {
     "partitions": PARTITIONS,
     "leaders": PARTITIONS + 1,
@@ -100,6 +100,8 @@ def missing(scrape: Scrape) -> dict[str, float]:
         "committed": (scrape.find("transactions_total", outcome="committed"), 1),
         "aborted": (scrape.find("transactions_total", outcome="aborted"), 1),
         "lag": (scrape.find("group_lag_records", group="billing"), RECORDS // 2),
+        "dead": (scrape.find("dead_letters", topic="jobs"), 1),
+        "finished": (scrape.find("queue_finished_total", topic="jobs"), 1),
         "alive": (scrape.find("brokers", state="alive"), 3),
         "connections": (scrape.find("connections", role="broker"), 3),
         "brokers": ([1.0 for _ in scrape.find("disk_free_bytes")], 3),
@@ -110,7 +112,13 @@ def missing(scrape: Scrape) -> dict[str, float]:
 
 
 def work(log: Log) -> None:
-    """Records, a group that is half through, transactions that end either way."""
+    """Records, a group that is half through, transactions that end either way, a task, a dead letter."""
+    log.create_topic("jobs")
+    log.create_topic("jobs.dead")
+    with log.queue("jobs") as queue, log.producer() as producer:
+        queue.put(b"x")
+        next(iter(queue)).done()
+        producer.send("jobs.dead", b"x")
     log.create_topic("orders", partitions=2)
     with log.producer() as producer:
         producer.send_batch("orders", [b"x" * 100] * RECORDS)

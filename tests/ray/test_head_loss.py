@@ -99,6 +99,8 @@ def test_with_rocksdb_brokers_outlive_the_head(tmp_path: Path, sessions: str) ->
         nodes.kill(0)
         nodes.raftlog("produce", "orders", input="1\n2\n")
         assert nodes.raftlog("health", "--ready") == "ready\n"
+        # By this note and the worker's processes, which share the machine, Ray would think that a head runs.
+        Path(sessions, "1", "ray_current_cluster").unlink()
         nodes.start(0)
         until("the metadata actor is back", lambda: nodes.run("raftlog", "rebalance").returncode == 0)
         assert broker_pid() == before

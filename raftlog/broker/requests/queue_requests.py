@@ -11,8 +11,8 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftlog.broker.broker import Broker
+from raftlog.broker.hosting.dead_letter_counts import letters_of
 from raftlog.broker.partitions import own_ids
-from raftlog.broker.partitions.dead_letter_counts import letters_of
 from raftlog.broker.partitions.deliveries import Deliveries
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.replica import Done

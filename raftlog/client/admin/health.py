@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final, Literal, TypeAlias
 
@@ -111,7 +111,7 @@ def judge(
         *_controller(cluster),
         *_lost(cluster),
         *_drains(cluster, topics),
-        *_behind(every, cluster.name),
+        *_behind(every, cluster),
         *certificates(cluster),
         *archive_problems(cluster),
         *_lags(groups, lag_max, cluster.name),
@@ -291,7 +291,8 @@ def _unwritable(cluster: ClusterDescription, topics: Sequence[TopicDescription])
         yield Problem(
             "unwritable",
             "failing",
-            f"{_listed(leaderless)} cannot be written or read, because there is no leader",
+            f"{_listed_partitions(leaderless, cluster)} cannot be written or read, because there is no "
+            "leader",
             _bring_back(cluster, holders),
         )
 
@@ -472,7 +473,7 @@ def _drains(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> 
         )
 
 
-def _behind(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Problem]:
+def _behind(topics: Sequence[TopicDescription], cluster: ClusterDescription) -> Iterator[Problem]:
     behind = {
         f"{topic.name}[{each.index}]": each
         for topic in topics
@@ -481,11 +482,11 @@ def _behind(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Proble
     }
     if behind:
         brokers = sorted({broker for each in behind.values() for broker in each.lagging})
-        status = shell_command("raftlog status", cluster=_named(cluster))
+        status = shell_command("raftlog status", cluster=_named(cluster.name))
         yield Problem(
             "behind",
             "attention",
-            f"{_listed(behind)} {_are(len(behind))} under-replicated",
+            f"{_listed_partitions(behind, cluster)} {_are(len(behind))} under-replicated",
             f"the replicas on {_brokers(brokers)} catch up by themselves as soon as they can; {status} says "
             "why they lag",
         )
@@ -593,6 +594,15 @@ def _brokers(ids: Sequence[int]) -> str:
 
 def _count(number: int, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"
+
+
+def _listed_partitions(names: Collection[str], cluster: ClusterDescription) -> str:
+    """Internal ones are counted apart, as in the summary, unless there are no others."""
+    internal = {f"{topic.name}[{each.index}]" for topic in cluster.internal for each in topic.partitions}
+    others = [name for name in names if name not in internal]
+    if 0 < len(others) < len(names):
+        return f"{_listed(others)} (and {_count(len(names) - len(others), 'internal partition')})"
+    return _listed(names)
 
 
 def _listed(names: Iterable[str]) -> str:

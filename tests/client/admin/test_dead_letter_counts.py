@@ -6,7 +6,7 @@ import pytest
 from waiting import until
 
 import raftlog
-from raftlog.broker.partitions import dead_letter_counts
+from raftlog.broker.hosting import dead_letter_counts
 from raftlog.client.admin.descriptions import ClusterDescription
 from raftlog.client.admin.health import judge
 from raftlog.client.admin.queues import _describe

@@ -127,6 +127,9 @@ def test_internal_partitions_are_counted_apart() -> None:
         cluster(b2={"state": "lost"}), internal=[topic(partition(lagging=(2,)))]
     )
     assert "2 partitions (and 1 internal one) are under-replicated" in str(judge(described, [behind]))
+    groups = msgspec.structs.replace(behind, name="__groups")
+    alone = judge(msgspec.structs.replace(cluster(), internal=[groups]), [behind])
+    assert str(alone).startswith("orders[0], orders[1] (and 2 internal partitions) are under-replicated")
 
 
 def test_an_election_is_waited_for() -> None:
