@@ -14,6 +14,8 @@ from raftlog.errors import ConfigError
 class TaskQueueConfig(Settings):
     """Settings of :class:`raftlog.serve.TaskQueue`. None of them is required."""
 
+    in_seconds = frozenset({"time_limit", "stop_timeout"})
+
     cluster: str | None = None
     """The raftlog cluster's name. None: the environment variable RAFTLOG_CLUSTER, or "default"."""
     login: dict[str, Any] = Field(default={}, repr=False)

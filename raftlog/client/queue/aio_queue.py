@@ -22,6 +22,7 @@ from raftlog.client.queue.work_aio import AioWork
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, ConnectionLost, RequestTimeout
 from raftlog.record.value_types import MaybeNone, ValueT
+from raftlog.units import Span
 
 ANSWER_S: Final = 0.2
 """Whoever asks for tasks gives the leaders at least this time to answer."""
@@ -45,7 +46,7 @@ class Queue(Handle, Generic[ValueT]):
         self,
         value: Any,
         key: Any = None,
-        delay: float = 0.0,
+        delay: Span = 0.0,
         headers: Iterable[tuple[str, bytes | None]] = (),
         *,
         priority: int = 0,
@@ -63,7 +64,7 @@ class Queue(Handle, Generic[ValueT]):
         self,
         values: Iterable[Any],
         keys: Iterable[Any] | None = None,
-        delay: float = 0.0,
+        delay: Span = 0.0,
         *,
         priority: int = 0,
     ) -> list[str]:
@@ -112,14 +113,14 @@ class Queue(Handle, Generic[ValueT]):
         return tasks
 
     async def work(
-        self, fn: Callable[[Task[ValueT]], Any], threads: int = THREADS, stop_timeout: float | None = STOP_S
+        self, fn: Callable[[Task[ValueT]], Any], threads: int = THREADS, stop_timeout: Span | None = STOP_S
     ) -> int:
         """As :meth:`raftlog.Queue.work`. An ``async`` function runs on this loop, ``threads`` calls at a
         time; any other one on threads. If this is cancelled, the queue is stopped, and all tasks go back at
         once."""
         self._check_open()
-        check_work(fn, threads, stop_timeout)
-        return await AioWork(self, fn, threads).run(stop_timeout)
+        stop_s = check_work(fn, threads, stop_timeout)
+        return await AioWork(self, fn, threads).run(stop_s)
 
     async def _iteration(self) -> tuple[AsyncIterator[Task], Taker] | None:
         """An iterator, and its taker; None: the queue is stopped."""

@@ -28,6 +28,7 @@ from raftlog.client.sync.producer import Producer
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, RaftlogError
 from raftlog.record.value_types import MaybeNone, ValueT
+from raftlog.units import Span
 
 
 class Queue(IoHandle[QueueCore], Generic[ValueT]):
@@ -50,7 +51,7 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         self,
         value: Any,
         key: Any = None,
-        delay: float = 0.0,
+        delay: Span = 0.0,
         headers: Iterable[tuple[str, bytes | None]] = (),
         *,
         priority: int = 0,
@@ -61,7 +62,7 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         Args:
             value: bytes, or an argument of the queue's ``serde``.
             key: bytes. Tasks of a key are in one partition; see the setting ``order``.
-            delay: seconds before which it is not begun.
+            delay: seconds before which it is not begun, or a time such as "2h".
             headers: pairs of (str, bytes or None).
             priority: from -100 to 100; with the setting ``order="priority"`` higher ones begin first.
             id: a text of your own. If a task of this id is not finished, or was put within the last day, this
@@ -84,7 +85,7 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         self,
         values: Iterable[Any],
         keys: Iterable[Any] | None = None,
-        delay: float = 0.0,
+        delay: Span = 0.0,
         *,
         priority: int = 0,
     ) -> list[str]:
@@ -171,7 +172,7 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         return []
 
     def work(
-        self, fn: Callable[[Task[ValueT]], Any], threads: int = THREADS, stop_timeout: float | None = STOP_S
+        self, fn: Callable[[Task[ValueT]], Any], threads: int = THREADS, stop_timeout: Span | None = STOP_S
     ) -> int:
         """Call ``fn(task)`` for task after task, until the queue is stopped.
 
@@ -199,8 +200,8 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
             RequestTimeout: 2 s after ``stop_timeout`` the brokers have not committed how all tasks ended.
         """
         self._check_open()
-        check_work(fn, threads, stop_timeout)
-        return WorkThreads(self, fn, threads).run(stop_timeout)
+        stop_s = check_work(fn, threads, stop_timeout)
+        return WorkThreads(self, fn, threads).run(stop_s)
 
     def _iteration(self) -> tuple[Iterator[Task], Taker] | None:
         """An iterator, and its taker; None: the queue is stopped."""

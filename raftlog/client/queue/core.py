@@ -13,7 +13,7 @@ import math
 import os
 import weakref
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -77,6 +77,7 @@ from raftlog.record.rows import as_bytes
 from raftlog.record.runs import Runs
 from raftlog.record.task_records import CANCELLED, DONE, DUE_HEADER, FAILED, PRIORITY_HEADER, PRIORITY_MAX
 from raftlog.record.types import BatchRange, Record, RecordMetadata
+from raftlog.units import Span, seconds_of
 
 log = logging.getLogger("raftlog.client")
 
@@ -319,7 +320,7 @@ class QueueCore:
         self,
         value: Any,
         key: Any = None,
-        delay: float = 0.0,
+        delay: Span = 0.0,
         headers: Iterable[Header] = (),
         priority: int = 0,
     ) -> tuple[str, bytes | None, Any, Iterable[Header]]:
@@ -328,7 +329,7 @@ class QueueCore:
         Raises:
             ConfigError, InvalidRecord, SerializationError: it has none.
         """
-        _check_delay(delay)
+        delay = _seconds(delay)
         if delay:
             due_ms = self.now_ms() + int(delay * 1000)
             headers = (*headers, (DUE_HEADER, b"%d" % due_ms))
@@ -354,11 +355,11 @@ class QueueCore:
         return task_id
 
     def records(
-        self, values: Iterable[Any], keys: Iterable[Any] | None, delay: float, priority: int
+        self, values: Iterable[Any], keys: Iterable[Any] | None, delay: Span, priority: int
     ) -> list[tuple[str, bytes | None, Any, Iterable[Header]]]:
         """As :meth:`record`, for many tasks."""
-        given = list(values)
-        keyed = [None] * len(given) if keys is None else list(keys)
+        given, delay = list(_each(values, "values")), _seconds(delay)
+        keyed = [None] * len(given) if keys is None else list(_each(keys, "keys"))
         if len(keyed) != len(given):
             raise InvalidRecord(f"{len(given)} tasks have {len(keyed)} keys")
         return [self.record(value, key, delay, (), priority) for value, key in zip(given, keyed, strict=True)]
@@ -369,7 +370,7 @@ class QueueCore:
         Raises:
             InvalidRecord, SerializationError: one of them has none.
         """
-        return [self._encode(value, "a task") for value in values]
+        return [self._encode(value, "a task") for value in _each(values, "values")]
 
     def _encode(self, given: Any, what: str) -> bytes | None:
         """Return the bytes of a task or of its result.
@@ -421,10 +422,9 @@ class QueueCore:
             return
         self._note(task, partial(self._done_with, self._encode(result, "the result") or b""))
 
-    def give_back(self, task: Task, delay: float | None, *, counts: bool) -> None:
+    def give_back(self, task: Task, delay: Span | None, *, counts: bool) -> None:
         """See :class:`~raftlog.client.queue.task.TaskEnds`."""
-        if delay is not None:
-            _check_delay(delay)
+        delay = None if delay is None else _seconds(delay)
         if not counts:
             self._note(task, partial(self._return, 0, delay or 0.0))
         elif task.failed >= self.config.retries:
@@ -961,9 +961,18 @@ def _id_of(task: Record) -> TaskId:
     return TaskId(task.partition, task.offset, task.timestamp_ms)
 
 
-def _check_delay(delay: Any) -> None:
-    if isinstance(delay, bool) or not isinstance(delay, int | float) or not 0 <= delay <= _DELAY_LIMIT_S:
+def _seconds(delay: Span) -> float:
+    seconds = seconds_of(delay, "delay")
+    if not isinstance(seconds, int | float) or not 0 <= seconds <= _DELAY_LIMIT_S:
         raise ConfigError(f"delay={delay!r} is no number of seconds from 0 to {_DELAY_LIMIT_S}, ten years")
+    return seconds
+
+
+def _each(given: Iterable[Any], name: str) -> Iterable[Any]:
+    """Refuse one text or mapping, of which a serde would make a task for each letter or key."""
+    if isinstance(given, str | bytes | Mapping) and given:
+        raise InvalidRecord(f"{name} is one {type(given).__name__}, not a list with an item for each task")
+    return given
 
 
 def _settle(future: asyncio.Future[Any], value: Any) -> None:

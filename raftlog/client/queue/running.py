@@ -25,6 +25,7 @@ from raftlog.client.queue.core import QueueCore
 from raftlog.client.queue.taker import Taker
 from raftlog.client.queue.task import Task
 from raftlog.errors import Closed, ConfigError, RequestTimeout
+from raftlog.units import Span, seconds_of
 
 log = logging.getLogger("raftlog.client")
 
@@ -47,7 +48,7 @@ Function: TypeAlias = Callable[[Task], Any]
 Failed: TypeAlias = Callable[[Task, Any], None]
 
 
-def check_work(fn: object, threads: int, stop_timeout: float | None) -> None:
+def check_work(fn: object, threads: int, stop_timeout: Span | None) -> float | None:
     """Check the arguments of ``queue.work``.
 
     Raises:
@@ -65,8 +66,10 @@ def check_work(fn: object, threads: int, stop_timeout: float | None) -> None:
         raise ConfigError(f"{name} has to take one argument, the task: {error}") from None
     if check_count(threads, "threads") > THREADS_MAX:
         raise ConfigError(f"threads={threads} is more than {THREADS_MAX}")
-    if (check_timeout(stop_timeout, "stop_timeout") or 0) < 0:
+    seconds = None if stop_timeout is None else seconds_of(stop_timeout, "stop_timeout")
+    if (check_timeout(seconds, "stop_timeout") or 0) < 0:
         raise ConfigError(f"stop_timeout={stop_timeout} is negative")
+    return seconds
 
 
 class Running:

@@ -18,6 +18,7 @@ from raftlog.net.rpc_queues import NOTE_CHARS_MAX
 from raftlog.record.task_records import ID_HEADER, priority_of
 from raftlog.record.types import Record
 from raftlog.record.value_types import RecordT
+from raftlog.units import Span
 
 _ID: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,18})-(-?[0-9]{1,19})")
 
@@ -90,7 +91,7 @@ class TaskEnds(Protocol):
     def finish(self, task: Task, result: Any) -> None:
         """It is done."""
 
-    def give_back(self, task: Task, delay: float | None, *, counts: bool) -> None:
+    def give_back(self, task: Task, delay: Span | None, *, counts: bool) -> None:
         """Others may have it."""
 
     def fail(self, task: Task, why: str | BaseException, dead_letters: str | None = None) -> None:
@@ -175,7 +176,7 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
         """
         self._owner.finish(self, self.result if result is None else result)
 
-    def retry(self, delay: float | None = None) -> None:
+    def retry(self, delay: Span | None = None) -> None:
         """The task has failed: somebody tries it again, unless it has failed too often.
 
         Args:
@@ -192,7 +193,7 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
         """
         self._owner.fail(self, why, dead_letters)
 
-    def release(self, delay: float = 0.0) -> None:
+    def release(self, delay: Span = 0.0) -> None:
         """Give the task back as if nobody had had it.
 
         Args:

@@ -572,7 +572,7 @@ def test_what_nobody_can_do_is_refused(world: QueueWorld) -> None:
                 with pytest.raises((UnknownTask, ConfigError, Exception), match=r"no task|no partition"):
                     await queue.status(missing)
             (task,) = await queue.take(1)
-            for delay in (-1, float("nan"), float("inf"), 1e300, "1", True):
+            for delay in (-1, float("nan"), float("inf"), 1e300, "soon", True):
                 with pytest.raises(ConfigError, match="delay="):
                     await queue.put(b"x", delay=delay)  # type: ignore[arg-type]
                 with pytest.raises(ConfigError, match="delay="):
@@ -849,3 +849,15 @@ def test_many_gaps_are_closed_in_several_requests(world: QueueWorld, monkeypatch
     world.run(work_in_two_rounds(), "ann")
     assert world.finished() == count
     assert max(told) == 7
+
+
+def test_a_delay_may_have_a_unit(world):
+    (task_id,) = world.put(b"later", delay="2h")
+    status = world.use(lambda log: log.queue(TOPIC).inspect(task_id))
+    assert status.due_in == pytest.approx(7200, abs=10)
+
+
+@pytest.mark.parametrize("given", [("abc",), ({"a": 1},), (["a", "b"], "xy")])
+def test_one_text_is_not_many_tasks(world, given):
+    with pytest.raises(InvalidRecord, match="not a list"):
+        world.use(lambda log: log.queue(TOPIC, serde=serde.json).put_many(*given))
