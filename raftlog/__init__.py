@@ -34,7 +34,6 @@ from raftlog.former_paths import find_moved_modules
 from raftlog.units import Size, Span, number_in, seconds_of
 
 if TYPE_CHECKING:
-    import pyarrow as pa
     from ray.data import Dataset
 
     from raftlog import aio, config, errors, schemas, serde, serve, testing
@@ -75,7 +74,7 @@ if TYPE_CHECKING:
     from raftlog.environment import Transport
     from raftlog.errors import RaftlogError
     from raftlog.record.types import BatchRange, Record, RecordMetadata, TopicPartition
-    from raftlog.schemas.given import KeySchema, Schema
+    from raftlog.schemas.given import ArrowSchema, KeySchema, Schema
 
 __all__ = [
     "BatchDelivery",
@@ -613,7 +612,7 @@ def write_iceberg(
     *,
     catalog: AnyCatalog = None,
     branch: str = "main",
-    create: bool | pa.Schema = False,
+    create: bool | ArrowSchema = False,
     partition_by: str | Sequence[str] = (),
     key: str | Sequence[str] | None = None,
     delete: str | None = "_tombstone",
@@ -678,7 +677,7 @@ def write_delta(
     table: str,
     *,
     storage_options: Mapping[str, str] | None = None,
-    create: bool | pa.Schema = False,
+    create: bool | ArrowSchema = False,
     partition_by: str | Sequence[str] = (),
     key: str | Sequence[str] | None = None,
     delete: str | None = "_tombstone",
@@ -714,7 +713,7 @@ def write_parquet(
     ds: Dataset,
     folder: str,
     *,
-    create: pa.Schema | None = None,
+    create: ArrowSchema | None = None,
     commit: Commit | None = None,
     log: Log | None = None,
     **options: Any,
