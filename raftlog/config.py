@@ -84,7 +84,7 @@ class Settings(BaseModel):
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
     """Value of ``semantics`` -> the settings that it implies."""
 
-    in_seconds: ClassVar[frozenset[str]] = frozenset()
+    in_seconds: ClassVar[frozenset[str]] = frozenset({"retry_delay", "stop_timeout", "time_limit"})
     """Settings that are seconds, although their names do not say so."""
 
     def __init__(self, **values: Any) -> None:
@@ -559,8 +559,6 @@ class ConsumerConfig(Settings):
 
 class QueueConfig(Settings):
     """Settings of a queue of tasks."""
-
-    in_seconds = frozenset({"retry_delay", "time_limit"})
 
     group: Annotated[str, Field(min_length=1, max_length=ID_LENGTH_MAX)] = "workers"
     """Each task goes to one worker of each group."""

@@ -8,11 +8,12 @@ import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource
 from waiting import PATIENCE_S
 
+import raftlog
 from raftlog import serde
 from raftlog.cli import groups
 from raftlog.client import connect
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.errors import ConfigError, InvalidRecord, NotRunning, UnknownGroup
+from raftlog.errors import ConfigError, InvalidRecord, NotRunning, UnknownGroup, UnknownTopic
 
 
 def test_a_mistyped_group_is_not_reset_in_silence(run, cluster, monkeypatch, caplog):
@@ -184,3 +185,12 @@ def test_slips_with_runs_and_tables(cluster, caplog):
         pytest.raises(ConfigError, match="result"),
     ):
         prices.catch_up(producer.send("prices", b"", b"tea"))
+
+
+def test_a_retention_in_seconds_and_a_mistyped_topic_are_told_where_topics_change(cluster, caplog):
+    with raftlog.Log(cluster.bootstrap) as log:
+        log.create_topic("weekly", config={"retention_ms": 604_800})
+        log.alter_topic("weekly", {"retention_ms": 3600})
+        assert ["keeps records for only" in each for each in caplog.messages] == [True, True]
+        with pytest.raises(UnknownTopic, match="did you mean 'weekly'"):
+            log.alter_topic("weelky", {"retention_ms": "7d"})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+import raftlog
 from raftlog.client.admin.shown import ROWS_MAX, Description
 
 
@@ -63,3 +64,9 @@ def test_names_stay_text_and_long_lists_end():
     assert "\x1b" not in pretty(whole)
     assert f"the first {ROWS_MAX} of 1000" in page
     assert page.count("<tr>") == 2 + 1 + ROWS_MAX
+
+
+def test_all_public_descriptions_are_shown_so():
+    named = [getattr(raftlog, name) for name in raftlog.__all__ if name.endswith("Description")]
+    assert len(named) > 10
+    assert all(issubclass(each, Description) for each in (*named, raftlog.Health))
