@@ -24,7 +24,7 @@ def console(
     ] = None,
     no_open: Annotated[bool, typer.Option("--no-open", help="Do not open the browser.")] = False,
     write: Annotated[
-        bool, typer.Option("--write", help="Let the page reset groups and abort transactions.")
+        bool, typer.Option("--write", help="Let the page change things: topics, records, tasks, users.")
     ] = False,
 ) -> None:
     """Show topics, records, groups and brokers in the browser, until Ctrl-C."""

@@ -47,8 +47,10 @@ from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD
 from raftlog.client.producer.core import too_large
 from raftlog.client.queue.core import DELAY_MAX_S
+from raftlog.client.queue.dead_letter_admin import DeadLetter, LetterOutcome
 from raftlog.client.queue.running import TELL_S
 from raftlog.client.queue.task import TaskId
+from raftlog.client.queue.task_admin import TaskDetails, Unfinished
 from raftlog.client.queue.work_threads import WorkThreads
 from raftlog.errors import UnstableOffsets
 from raftlog.net.connection import RpcConnection
@@ -87,7 +89,8 @@ __all__ = [  # noqa: RUF022 - by subject
     "send_encoded", "send_offsets", "identity_of", "wait_for_markers", "Identity", "too_large",
     "RECORD_OVERHEAD", "DeadLetterTopics", "dead_letter", "topic_for",
     # queues
-    "TaskId", "WorkThreads", "DELAY_MAX_S", "RUNNING", "TELL_S",
+    "TaskId", "WorkThreads", "DELAY_MAX_S", "RUNNING", "TELL_S", "DeadLetter", "LetterOutcome",
+    "TaskDetails", "Unfinished",
 ]  # fmt: skip
 
 

@@ -16,8 +16,8 @@ To add a page "Greetings":
            return answer(await site.log.describe_topic(request.match_info["topic"]))
 
    ``site.log`` is a :class:`raftlog.aio.Log`. A RaftlogError becomes an answer with its message. What many
-   pages ask for is in ``site.sampler.latest``, which costs the brokers nothing. Only GET works without
-   ``--write``.
+   pages ask for is in ``site.sampler.latest``, which costs the brokers nothing. Only GET and the plans
+   of actions work without ``--write``.
 
 2. Write ``static/pages/greetings.js``, and name it in ``static/routes.js``::
 
@@ -37,9 +37,14 @@ To add a page "Greetings":
 3. Name the module in the console's layers in ``pyproject.toml``, and test it in ``tests/console`` with the
    fixture ``browser``. Commit fc09ce0 adds three pages.
 
-In this package, imports run downwards: ``server``, the pages and ``guard``, ``listing`` and ``site``,
-``answers`` and ``sampler``, ``series``. The page ``records`` reads with ``record_scan`` and
-``record_follow``, which show what ``record_rows`` makes of a batch.
+To let a page change something, write an action in ``actions/``, name it in ``acting.ACTIONS``, and open its
+dialog with ``act`` of ``static/action.js``. ``tests/console/test_actions.py`` runs its command in a shell,
+and compares what both have done.
+
+In this package, imports run downwards: ``server``; the pages, ``acting`` and ``guard``; ``actions``; what
+pages share, such as ``listing`` and ``site``; ``answers``, ``commands`` and ``sampler``; ``series``. The page
+``records`` reads with ``record_scan`` and ``record_follow``, which show what ``record_rows`` makes of a
+batch.
 """
 
 from __future__ import annotations
@@ -66,7 +71,7 @@ def start(
             own, with the same permissions.
         port: of the loopback interface; 0: any free one.
         open_browser: also open the page in this machine's browser.
-        write: let the page change things: reset the offsets of groups, abort transactions.
+        write: let the page change things: topics, records, tasks, offsets, transactions and who may do what.
 
     Returns:
         A handle with ``url`` and ``close()``. The URL contains a token, without which the console answers

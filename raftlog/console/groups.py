@@ -256,4 +256,5 @@ async def reset(request: web.Request) -> web.Response:
     wish = await told(request, Reset)
     offsets = {(wish.topic, partition): offset for partition, offset in wish.offsets.items()}
     done = await request.app[SITE].log.reset_offsets(wish.group, wish.topic, offsets)
+    await request.app[SITE].changed()
     return answer({"partitions": len(done)})

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
-from raftlog.console.site import SITE, answer
+from raftlog.console.site import PLANS, SITE, answer
 from raftlog.errors import RaftlogError
 
 if TYPE_CHECKING:
@@ -34,13 +34,16 @@ _API: Final = "/api/"
 _STATUS: Final = {
     "ConfigError": 400,
     "InvalidTopic": 400,
+    "NoSuchId": 404,
     "OffsetOutOfRange": 400,
     "PermissionDenied": 403,
     "UnknownGroup": 404,
     "UnknownPartition": 404,
     "UnknownQueue": 404,
+    "UnknownTask": 404,
     "UnknownTopic": 404,
     "UnknownTransactionalId": 404,
+    "UnknownUser": 404,
 }
 _REFUSED: Final = 409
 _NO_ANSWER: Final = 503
@@ -80,7 +83,8 @@ def _refusal(request: web.Request, token: str) -> tuple[int, str] | None:
             401,
             "it lacks the token, or the console was started anew: open the address that it has printed",
         )
-    if request.method not in ("GET", "HEAD") and not request.app[SITE].may_write:
+    only_reads = request.method in ("GET", "HEAD") or request.path.startswith(PLANS)
+    if not only_reads and not request.app[SITE].may_write:
         return 403, "this console only reads; `raftlog console --write` may also change things"
     return None
 

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from aiohttp import web
 
 from raftlog.client.admin.descriptions import BrokerDescription
+from raftlog.console.replicas import Cause, causes
 from raftlog.console.sampler import Sample
 from raftlog.console.site import SITE, answer
 
 routes = web.RouteTableDef()
+
+CAUSES_MAX: Final = 10
+"""The pages of the brokers have the others."""
 
 
 @routes.get("/api/status")
@@ -23,9 +27,11 @@ async def status(request: web.Request) -> web.Response:
             "cluster": site.log.name,
             "state": "unknown" if seen is None else seen.health.state,
             "says": "" if seen is None else str(seen.health),
+            "problems": [] if seen is None else seen.health.problems,
             "trouble": site.sampler.trouble,
             "at": None if seen is None else seen.at,
             "may_write": site.may_write,
+            "variables": site.shell.variables,
         }
     )
 
@@ -38,28 +44,29 @@ async def overview(request: web.Request) -> web.Response:
     if seen is None:
         return answer({"trouble": site.sampler.trouble})
     partitions = [each for topic in seen.topics.values() for each in topic.partitions]
+    internal = sum(len(topic.partitions) for topic in seen.cluster.internal)
+    behind = causes(seen)
+    dead = {each.topic: each.dead for each in seen.queues if each.dead is not None}  # groups share them
     return answer(
         {
             "trouble": site.sampler.trouble,
             "cluster_id": seen.cluster.cluster_id,
-            "problems": seen.health.problems,
-            "brokers": [_broker(each, seen) for each in seen.cluster.brokers],
+            "brokers": [_broker(each, seen, behind) for each in seen.cluster.brokers],
+            "behind": behind[:CAUSES_MAX],
+            "more_behind": max(len(behind) - CAUSES_MAX, 0),
             "topics": len(seen.topics),
             "partitions": len(partitions),
+            "internal": internal,
             "records": sum(each.records for each in partitions),
             "size_bytes": sum(each.size_bytes for each in partitions),
             "groups": len(seen.groups),
+            "dead": sum(dead.values()) if dead else None,
             "traffic": {name: series.points() for name, series in site.sampler.traffic.items()},
         }
     )
 
 
-def _broker(broker: BrokerDescription, seen: Sample) -> dict[str, Any]:
-    behind = sum(
-        broker.id in each.lagging
-        for topic in (*seen.topics.values(), *seen.cluster.internal)
-        for each in topic.partitions
-    )
+def _broker(broker: BrokerDescription, seen: Sample, behind: list[Cause]) -> dict[str, Any]:
     return {
         "id": broker.id,
         "state": broker.state,
@@ -70,6 +77,6 @@ def _broker(broker: BrokerDescription, seen: Sample) -> dict[str, Any]:
         "storage_fault": broker.storage_fault,
         "replicas": broker.replicas,
         "leaders": broker.leaders,
-        "behind": behind,
+        "behind": sum(each.partitions + each.internal for each in behind if each.broker == broker.id),
         "rates": seen.brokers.get(broker.id),
     }

@@ -29,6 +29,8 @@ class ConsoleQueueRow(msgspec.Struct, frozen=True):
     running: int
     delayed: int
     failed: int
+    dead: int | None
+    """Dead letters, which the groups of a topic share; None: not known."""
     oldest_s: float | None
     workers: int
     idle_s: float
@@ -54,7 +56,7 @@ async def queues(request: web.Request) -> web.Response:
 
 _SORTS: Final = {
     name: attrgetter(name)
-    for name in ("topic", "group", "waiting", "running", "delayed", "failed", "oldest_s")
+    for name in ("topic", "group", "waiting", "running", "delayed", "failed", "dead", "oldest_s")
 } | {"workers": lambda each: len(each.workers)}
 
 
@@ -67,6 +69,7 @@ def _row(found: QueueDescription, sampler: Sampler, history: int = SPARK_POINTS)
         found.running,
         found.delayed,
         found.failed,
+        found.dead,
         found.oldest_s,
         len(found.workers),
         found.idle_s,

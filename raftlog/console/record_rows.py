@@ -20,6 +20,8 @@ from raftlog.record.types import Record
 
 PREVIEW_BYTES: Final = 4096
 """A list has so much of each key, value and header."""
+WHOLE_BYTES: Final = 1 << 20
+"""A single record is shown up to this size. More of it can be downloaded."""
 PREVIEW_HEADERS: Final = 50
 """A list has so many headers of a record."""
 _EXACT_MAX: Final = 2**53

@@ -20,7 +20,7 @@ from aiohttp import web
 from raftlog.client.extension import READ_UNCOMMITTED, OffsetFinder, cluster_of, partition_of
 from raftlog.console.listing import flag, number, parse_number
 from raftlog.console.record_follow import follow
-from raftlog.console.record_rows import data_of, record_at
+from raftlog.console.record_rows import WHOLE_BYTES, data_of, record_at
 from raftlog.console.record_scan import Scan
 from raftlog.console.site import SITE, Site, answer
 from raftlog.errors import ConfigError, OffsetOutOfRange, RaftlogError
@@ -38,8 +38,6 @@ SCANS_MAX: Final = 50
 """So many searches are kept, the last ones."""
 REPORT_S: Final = 0.2
 """How often a search without results says how far it is."""
-WHOLE_BYTES: Final = 1 << 20
-"""A single record is shown up to this size. More of it can be downloaded."""
 TIMEOUT_S: Final = 30.0
 _SEARCHER: Final = ThreadPoolExecutor(1, "raftlog-console-search")
 """One thread for all searches: several would only take turns, and the event loop would wait longer for its

@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftlog.client.admin.descriptions import Reader, readers_by_topic
 from raftlog.client.admin.groups import GroupAdmin, Span
-from raftlog.client.admin.health import Health, judge
+from raftlog.client.admin.health import Health, judge, unsaved_s
 from raftlog.client.admin.queues import QueueAdmin, QueueDescription
 from raftlog.client.admin.rates import Rates, broker_rates, partition_rates
 from raftlog.client.admin.topics import Admin
 from raftlog.client.extension import GROUPS_TOPIC, cluster_of
 from raftlog.console.series import Series
 from raftlog.errors import RaftlogError
+from raftlog.record.task_records import REVIVE_ENDING
 
 if TYPE_CHECKING:
     from raftlog import aio
@@ -49,7 +50,8 @@ class Sample:
     Args:
         at: seconds since the epoch.
         clock: the event loop's time.
-        cluster, topics, groups, queues: as the brokers describe them.
+        cluster, topics, groups, queues: as the brokers describe them, but for the queues that only note
+            which dead letters were revived.
         health: what ``raftlog status`` says.
         brokers: broker id -> its rates since the sample before.
         records: (topic, partition) -> records per second since the sample before.
@@ -78,6 +80,14 @@ class Sample:
         """Topic -> the groups that read it, first those that are furthest behind."""
         return readers_by_topic(self.groups.values())
 
+    @cached_property
+    def queues_by_topic(self) -> dict[str, list[QueueDescription]]:
+        """Topic -> the queues that read it, first those with the most tasks."""
+        found: dict[str, list[QueueDescription]] = {}
+        for each in sorted(self.queues, key=lambda queue: -queue.size):
+            found.setdefault(each.topic, []).append(each)
+        return found
+
 
 class Sampler:
     """Takes samples, and remembers how rates and lag have developed.
@@ -104,15 +114,31 @@ class Sampler:
         """(group, topic, partition) -> how many records the group is behind there."""
         self.tasks: dict[tuple[str, str], Series] = {}
         """(topic, group) of a queue -> its tasks that are not finished."""
+        self.unsaved = Series(RECENT_S)
+        """Of how many seconds the archive lacks the records."""
         self._nothing_left: dict[Span, bool] = {}
         self._asked_at = 0.0
         self._wanted = asyncio.Event()
         self._looked = asyncio.Event()
+        self._looking = asyncio.Lock()
 
     async def run(self) -> None:
         """Take samples until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
+            await self.look()
+            await asyncio.sleep(self.pause_s)
+            if loop.time() - self._asked_at > IDLE_AFTER_S:
+                self._wanted.clear()
+                try:
+                    async with asyncio.timeout(IDLE_INTERVAL_S - INTERVAL_S):
+                        await self._wanted.wait()
+                except TimeoutError:
+                    continue
+
+    async def look(self) -> None:
+        """Take a sample now, or note in ``trouble`` why that cannot be."""
+        async with self._looking:
             try:
                 await self._look()
             except RaftlogError as error:
@@ -122,15 +148,7 @@ class Sampler:
                 self.trouble = f"the console cannot look at the cluster ({type(error).__name__}: {error})"
             else:
                 self.trouble = ""
-            self._looked.set()
-            await asyncio.sleep(self.pause_s)
-            if loop.time() - self._asked_at > IDLE_AFTER_S:
-                self._wanted.clear()
-                try:
-                    async with asyncio.timeout(IDLE_INTERVAL_S - INTERVAL_S):
-                        await self._wanted.wait()
-                except TimeoutError:
-                    continue
+        self._looked.set()
 
     @property
     def pause_s(self) -> float:
@@ -159,8 +177,10 @@ class Sampler:
         before = self.latest
         brokers: dict[int, Rates] = {}
         records: dict[tuple[str, int], float] = {}
-        if before is not None:
-            seconds = max(clock - before.clock, 1e-3)
+        if before is not None and clock - before.clock < FIRST_INTERVAL_S / 2:  # too short for new rates
+            brokers, records = before.brokers, before.records
+        elif before is not None:
+            seconds = clock - before.clock
             brokers = broker_rates(before.cluster, cluster, seconds)
             records = partition_rates(before.topics.values(), described, seconds)
         self.latest = Sample(
@@ -169,7 +189,7 @@ class Sampler:
             cluster,
             {topic.name: topic for topic in described},
             {group.name: group for group in groups},
-            queues,
+            [each for each in queues if not each.group.endswith(REVIVE_ENDING)],
             judge(cluster, described, groups, queues=queues),
             brokers,
             records,
@@ -204,6 +224,8 @@ class Sampler:
                 _series(self.partition_lag, key, HOUR_S).add(seen.at, each.lag)
         for queue in seen.queues:
             _series(self.tasks, (queue.topic, queue.group), HOUR_S).add(seen.at, queue.size)
+        if (lacking_s := unsaved_s(seen.cluster)) is not None:
+            self.unsaved.add(seen.at, lacking_s)
         _forget(self.records, seen.at - RECENT_S)
         for known in (self.lag, self.partition_lag, self.tasks):
             _forget(known, seen.at - HOUR_S)

@@ -21,7 +21,19 @@ from typing import TYPE_CHECKING, Final, Self
 from aiohttp import web
 
 from raftlog import aio
-from raftlog.console import groups, overview, queues, records, topics, transactions
+from raftlog.console import (
+    access,
+    acting,
+    archive,
+    brokers,
+    groups,
+    overview,
+    queues,
+    records,
+    tasks,
+    topics,
+    transactions,
+)
 from raftlog.console.guard import add_headers, guard
 from raftlog.console.sampler import Sampler
 from raftlog.console.site import SITE, Site
@@ -30,7 +42,19 @@ from raftlog.errors import ConfigError
 if TYPE_CHECKING:
     from raftlog import Log
 
-PAGES: Final = (overview, topics, records, groups, queues, transactions)
+PAGES: Final = (
+    overview,
+    brokers,
+    topics,
+    records,
+    groups,
+    queues,
+    tasks,
+    transactions,
+    access,
+    archive,
+    acting,
+)
 """The modules that answer the pages' questions. Each has its ``routes``."""
 STATIC: Final = Path(__file__).parent / "static"
 LOOPBACK: Final = "127.0.0.1"

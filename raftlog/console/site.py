@@ -10,7 +10,9 @@ import msgspec
 from aiohttp import web
 
 from raftlog.console.answers import SharedAnswers
+from raftlog.console.commands import Shell
 from raftlog.errors import ConfigError, ConnectionLost
+from raftlog.units import say_size
 
 if TYPE_CHECKING:
     from raftlog import aio
@@ -38,6 +40,16 @@ class Site:
     scans: dict[str, Scan] = field(default_factory=dict)
     streams: set[asyncio.Task[Any] | None] = field(default_factory=set)
 
+    @property
+    def shell(self) -> Shell:
+        """Writes commands for this cluster."""
+        return Shell(self.log.bootstrap)
+
+    async def changed(self) -> None:
+        """Look at the cluster anew, so that the next answers show what was just changed."""
+        self.answers.forget()
+        await self.sampler.look()
+
     async def look(self) -> Sample:
         """Return what was last seen of the cluster.
 
@@ -53,6 +65,8 @@ class Site:
 Wish = TypeVar("Wish", bound=msgspec.Struct)
 
 SITE: Final = web.AppKey("site", Site)
+PLANS: Final = "/api/plan/"
+"""Below this path, a POST changes nothing."""
 
 
 def answer(value: Any, status: int = 200) -> web.Response:
@@ -68,5 +82,8 @@ async def told(request: web.Request, kind: type[Wish]) -> Wish:
     """
     try:
         return msgspec.json.decode(await request.read(), type=kind)
-    except msgspec.DecodeError as error:
+    except web.HTTPRequestEntityTooLarge:
+        limit = say_size(request.client_max_size)
+        raise ConfigError(f"the console takes up to {limit} at once; `raftlog produce` takes more") from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"the console does not understand this request: {error}") from error

@@ -2,25 +2,38 @@
 
 from __future__ import annotations
 
-import ast
-import inspect
-from functools import cache, lru_cache
+from functools import lru_cache
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from aiohttp import web
 
-from raftlog.client.admin.descriptions import PartitionDescription, Reader, TopicDescription
+from raftlog.client.admin.descriptions import PartitionDescription, TopicDescription
+from raftlog.client.admin.replicas import ReplicaDescription
 from raftlog.config import TopicConfig, is_compacted
 from raftlog.console.listing import page_of
 from raftlog.console.sampler import Sample
+from raftlog.console.settings import setting_rows
 from raftlog.console.site import SITE, answer
+from raftlog.units import say_setting
 
 routes = web.RouteTableDef()
 
 GROUPS_SHOWN: Final = 3
 """How many groups are named beside a topic: those that are furthest behind."""
+
+
+class ReaderRow(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A group that reads a topic, as consumers or as the workers of a queue."""
+
+    group: str
+    lag: int
+    """How many records it is behind, or how many of its tasks are not finished."""
+    doubt: str
+    is_queue: bool = False
+    dead: int | None = None
+    """The dead letters of a queue."""
 
 
 class TopicRow(msgspec.Struct, frozen=True):
@@ -35,15 +48,15 @@ class TopicRow(msgspec.Struct, frozen=True):
     rate: float | None
     """Records per second; None: not known yet."""
     cleanup: str
-    retention_ms: int | None
-    retention_bytes: int | None
     leaderless: int
     """How many partitions cannot be written."""
     behind: int
     """How many partitions have a replica that is not up to date."""
+    kept: list[str]
+    """Its limits of retention, as they can be typed."""
     lag: int | None
     """That of the group which is furthest behind; None: no group reads the topic."""
-    groups: list[Reader]
+    groups: list[ReaderRow]
     """Those that are furthest behind."""
     more_groups: int
 
@@ -65,9 +78,18 @@ def _rows(seen: Sample) -> list[TopicRow]:
     return [_row(topic, seen) for topic in seen.topics.values()]
 
 
+def _readers(topic: str, seen: Sample) -> list[ReaderRow]:
+    """First those that are furthest behind."""
+    found = [ReaderRow(each.group, each.lag, each.doubt) for each in seen.readers.get(topic, [])]
+    queues = seen.queues_by_topic.get(topic, [])
+    found += [ReaderRow(each.group, each.size, "", True, each.dead) for each in queues]
+    return sorted(found, key=lambda each: -each.lag)
+
+
 def _row(topic: TopicDescription, seen: Sample) -> TopicRow:
-    readers = seen.readers.get(topic.name, [])
-    config = topic.config
+    readers, config = _readers(topic.name, seen), topic.config
+    limits = [name for name in ("retention_ms", "retention_bytes") if config.get(name) is not None]
+    policy = config.get("cleanup_policy", "delete")
     return TopicRow(
         name=topic.name,
         partitions=len(topic.partitions),
@@ -76,14 +98,19 @@ def _row(topic: TopicDescription, seen: Sample) -> TopicRow:
         size_bytes=sum(each.size_bytes for each in topic.partitions),
         rate=seen.topic_rates.get(topic.name),
         cleanup="compact" if is_compacted(config) else "delete",
-        retention_ms=config.get("retention_ms"),
-        retention_bytes=config.get("retention_bytes"),
         leaderless=sum(each.leader is None for each in topic.partitions),
         behind=sum(each.leader is not None and bool(each.lagging) for each in topic.partitions),
+        kept=[say_setting(name, config[name]) for name in limits if "delete" in policy],
         lag=readers[0].lag if readers else None,
         groups=readers[:GROUPS_SHOWN],
         more_groups=max(len(readers) - GROUPS_SHOWN, 0),
     )
+
+
+@routes.get("/api/topic-settings")
+async def defaults(_: web.Request) -> web.Response:
+    """The settings of a new topic."""
+    return answer(setting_rows(TopicConfig, {}))
 
 
 # -- one topic -----------------------------------------------------------------------------------------------
@@ -96,6 +123,7 @@ class PartitionRow(msgspec.Struct, frozen=True):
     leader: int | None
     replicas: list[int]
     lagging: list[int]
+    states: list[ReplicaDescription]
     start_offset: int
     end_offset: int
     records: int
@@ -129,8 +157,8 @@ async def topic(request: web.Request) -> web.Response:
         {
             "summary": _row(found, seen),
             "topic_id": found.topic_id,
-            "groups": seen.readers.get(name, []),
-            "settings": _settings(found.config),
+            "groups": _readers(name, seen),
+            "settings": setting_rows(TopicConfig, found.config),
             "traffic": [] if series is None else series.points(),
             "partitions": partitions,
         }
@@ -143,57 +171,10 @@ def _partition(partition: PartitionDescription, rate: float | None) -> Partition
         partition.leader,
         partition.replicas,
         partition.lagging,
+        partition.replica_states,
         partition.start_offset,
         partition.committed,
         partition.records,
         partition.size_bytes,
         rate,
     )
-
-
-def _settings(config: dict[str, Any]) -> list[dict[str, Any]]:
-    """All settings of a topic: first those that were set, then those that have their defaults."""
-    about = setting_docs()
-    own = {name: field.default for name, field in TopicConfig.model_fields.items()}
-    rows = [
-        {
-            "name": name,
-            "value": config.get(name, default),
-            "default": default,
-            "differs": config.get(name, default) != default,
-            "about": about.get(name, ""),
-        }
-        for name, default in own.items()
-    ]
-    rows += [
-        {"name": name, "value": value, "default": _stored_default(name), "differs": True, "about": _STORED}
-        for name, value in config.items()
-        if name not in own
-    ]
-    return sorted(rows, key=lambda row: not row["differs"])
-
-
-def _stored_default(name: str) -> str | None:
-    """That of one of Kafka's settings; None: this release does not know it."""
-    known = TopicConfig.kafka_stored.get(name)
-    return None if known is None else known.default
-
-
-_STORED: Final = "A setting of Kafka's that is stored and shown, and changes nothing."
-
-
-@cache
-def setting_docs() -> dict[str, str]:
-    """What the source says about each setting of topics. Python drops the texts behind fields."""
-    body = ast.parse(inspect.getsource(TopicConfig)).body[0]
-    assert isinstance(body, ast.ClassDef)
-    docs = {}
-    for field, text in zip(body.body, body.body[1:], strict=False):
-        if (
-            isinstance(field, ast.AnnAssign)
-            and isinstance(field.target, ast.Name)
-            and isinstance(text, ast.Expr)
-            and isinstance(text.value, ast.Constant)
-        ):
-            docs[field.target.id] = " ".join(str(text.value.value).replace("``", "").split())
-    return docs

@@ -1,21 +1,19 @@
-"""The page Transactions: what is open, since when, and how to abort it."""
+"""The page Transactions: what is open, and since when."""
 
 from __future__ import annotations
 
 from operator import attrgetter
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
 from aiohttp import web
-from msgspec import Meta
 
 from raftlog.client.admin.transactions import OpenTransaction, TransactionDescription
-from raftlog.console.listing import flag, page_of, parse_number
-from raftlog.console.site import SITE, Site, answer, told
+from raftlog.console.listing import flag, page_of
+from raftlog.console.site import SITE, Site, answer
 
 routes = web.RouteTableDef()
 
-EPOCH_MAX: Final = 2**15 - 1
 OPEN: Final = frozenset({"ongoing", "prepare_commit", "prepare_abort"})
 
 
@@ -94,26 +92,3 @@ def _open(found: OpenTransaction) -> OpenRow:
         str(found.producer_id),
         found.epoch,
     )
-
-
-class Abort(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A transactional id whose transaction is to be aborted, or a transaction that hangs in a partition."""
-
-    id: str | None = None
-    topic: str = ""
-    partition: Annotated[int, Meta(ge=0)] = 0
-    producer_id: str = ""
-    epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)] = 0
-
-
-@routes.post("/api/transactions/abort")
-async def abort(request: web.Request) -> web.Response:
-    """Abort a transaction."""
-    site, wish = request.app[SITE], await told(request, Abort)
-    if wish.id is not None:
-        await site.log.abort_transaction(wish.id)
-    else:
-        producer_id = parse_number(wish.producer_id, "producer_id")
-        await site.log.abort_hanging_transaction(wish.topic, wish.partition, producer_id, wish.epoch)
-    site.answers.forget()
-    return answer({})

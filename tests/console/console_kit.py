@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 from typing import Any
+from urllib.parse import urlencode
 
+from waiting import PATIENCE_S, until
+
+from raftlog import Log
 from raftlog.console.server import Console
 
 
@@ -35,8 +40,40 @@ class Browser:
         is_json = found.get("Content-Type", "").startswith("application/json")
         return answer.status, found, json.loads(content) if is_json else content
 
+    def plan(self, action: str, **wish: Any) -> dict[str, Any]:
+        """Return the plan of an action, with its ``seal``."""
+        status, _, content = self.ask(f"/api/plan/{action}", "POST", wish)
+        assert status == 200, content
+        return {**content["plan"], "seal": content["seal"]}
+
+    def do(self, action: str, wish: dict[str, Any], seal: str, typed: str = "") -> tuple[int, Any]:
+        """Run an action, and return the status and content of the answer."""
+        path = f"/api/do/{action}?{urlencode({'seal': seal, 'typed': typed})}"
+        status, _, content = self.ask(path, "POST", wish)
+        return status, content
+
+    def act(self, action: str, **wish: Any) -> str:
+        """Agree to the plan of an action, and return what was done."""
+        plan = self.plan(action, **wish)
+        status, content = self.do(action, wish, plan["seal"], plan["asks"])
+        assert status == 200, content
+        return str(content["said"])
+
     def get(self, path: str) -> Any:
         """Return the JSON of "/api/<path>"."""
         status, _, content = self.ask(f"/api/{path}")
         assert status == 200, content
         return content
+
+
+def bury(log: Log, topic: str, values: list[bytes], reason: str = "no such codec") -> list[str]:
+    """Put tasks into a queue, and let them fail for good. Returns their ids."""
+    ids = []
+    with log.queue(topic, retries=0) as queue:
+        for value in values:
+            ids.append(queue.put(value))
+            (task,) = queue.take(timeout=PATIENCE_S)
+            with contextlib.suppress(ValueError), task:
+                raise ValueError(reason)
+            until("it is dead", lambda: ids[-1] in [each.task for each in log.dead_letters(topic)])
+    return ids

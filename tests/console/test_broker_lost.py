@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from waiting import until
 
 import raftlog
@@ -34,3 +35,30 @@ def test_it_starts_without_brokers() -> None:
             cluster.restart_broker(0)
             until("a broker answers", lambda: not browser.get("status")["trouble"])
             assert browser.get("topics")["total"] == 0
+
+
+@pytest.mark.slow
+def test_it_says_why_replicas_are_behind_and_its_counts_agree() -> None:
+    with LocalCluster(brokers=3) as cluster, raftlog.console(cluster.log) as console:
+        browser = Browser(console)
+        cluster.log.create_topic("orders", partitions=4)
+        cluster.log.commit_offsets("billing", {("orders", 0): 0})  # which makes 8 internal partitions
+        cluster.kill_broker(2)
+        until(
+            "others lead",
+            lambda: sum(each["leaders"] for each in browser.get("overview")["brokers"][:2]) == 12,
+        )
+        seen = browser.get("overview")
+        assert (seen["partitions"], seen["internal"]) == (4, 8)
+        cause = seen["behind"][0]
+        assert (cause["broker"], cause["state"], cause["reason"]) == (
+            2,
+            "unreachable",
+            "broker 2 does not answer",
+        )
+        assert (cause["partitions"], cause["internal"], seen["brokers"][2]["behind"]) == (4, 8, 12)
+        assert "4 partitions (and 8 internal ones)" in browser.get("status")["says"]
+        broker = browser.get("brokers/2")
+        assert (broker["holds"], broker["leads"], broker["behind"], broker["settings"]) == (12, 0, 12, None)
+        for partition in browser.get("topics/orders")["partitions"]["rows"]:
+            assert {each["broker"]: each["reason"] for each in partition["states"]}[2] == cause["reason"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any, Final
 from urllib.parse import quote, urlencode
@@ -52,6 +53,14 @@ GETS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     },
     "/api/queues": TABLE,
     "/api/queue": TABLE | {"topic": TOPIC, "group": ("", *TEXT[:1])},
+    "/api/tasks": {"topic": TOPIC, "group": ("",), "state": ("x", "done")},
+    "/api/task": {"topic": TOPIC, "group": ("",), "id": ("0:0",)},
+    "/api/dead-letters": {"topic": TOPIC, "source": TOPIC[:3], "after": ("", "x", "0:-1", "0:" + "9" * 25)},
+    "/api/dead-letter": {"topic": TOPIC, "id": ("", "x", "0:-1", "0:" + "9" * 25)},
+    "/api/topic-settings": {},
+    "/api/brokers/{broker}": TABLE | {"{broker}": ("7", "x", "-1", "9" * 25)},
+    "/api/access/{kind}": TABLE,
+    "/api/archive": {},
     "/api/transactions": TABLE | {"all": ("x", "2", "true")},
     "/api/transactions/{topic}": {"{topic}": TOPIC[1:]},
 }
@@ -70,7 +79,29 @@ POSTS: Final[dict[str, dict[str, tuple[Any, ...]]]] = {
             {"0": 2**63},
         ),
     },
-    "/api/transactions/abort": {
+    "/api/plan/create-topic": {
+        "topic": (*ODD, 7, "", "a b", "t"),
+        "partitions": (*ODD, 7, "0", "x", "-1", "9" * 25),
+        "replicas": (*ODD, 7, "0", "x", "-1", "9" * 25),
+        "settings": (None, [], 7, {"retention_ms": 7}),
+    },
+    "/api/plan/send-record": {
+        "topic": (*ODD, 7, "", "a b", "nowhere"),
+        "key": (*ODD, "hex:0"),
+        "value": (*ODD, "hex:xx"),
+        "headers": (*ODD, "no sign", "=value"),
+        "partition": (*ODD, "2", "x", "-1"),
+    },
+    "/api/plan/send-again": {"partition": ("", "2", "x"), "offset": NUMBERS, "to": ("", "a b", "nowhere")},
+    "/api/plan/add-permission": {
+        "permission": (*ODD, "grant"),
+        "user": (*ODD, "", "a\nb"),
+        "operations": (*ODD, "", "raed"),
+        "resource": (*ODD, "", "table"),
+        "host": (*ODD, "example.org"),
+    },
+    "/api/plan/set-quota": {"user": (7, "a\nb"), "client_id": (7,), "limits": (None, {}, {"x": 1})},
+    "/api/plan/abort-transaction": {
         "id": (*ODD[1:], 7, ""),
         "topic": (*ODD, 7, "", "a b"),
         "partition": (*ODD, "0", -1, 2**31, 2**70),
@@ -84,12 +115,24 @@ RIGHT: Final = {
     "/api/records": {"topic": "t"},
     "/api/group": {"name": "g"},
     "/api/queue": {"topic": "t"},
+    "/api/tasks": {"topic": "t"},
+    "/api/dead-letters": {"topic": "t"},
     "/api/group/reset": {"name": "g", "topic": "t", "to": "offset", "partition": "0", "offset": "0"},
 }
 """What the other parameters are. The body of a request has these."""
 BODIES: Final[dict[str, dict[str, Any]]] = {
     "/api/group/reset": {"group": "g", "topic": "t", "offsets": {"0": 0}},
-    "/api/transactions/abort": {"topic": "t", "partition": 0, "producer_id": "7", "epoch": 0},
+    "/api/plan/create-topic": {"topic": "new"},
+    "/api/plan/send-record": {"topic": "t", "value": "x"},
+    "/api/plan/send-again": {"topic": "t", "partition": "0", "offset": "0", "to": "t"},
+    "/api/plan/add-permission": {
+        "permission": "allow",
+        "user": "a",
+        "operations": "read",
+        "resource": "topics",
+    },
+    "/api/plan/set-quota": {"user": "a", "limits": {"producer_byte_rate": "1MB"}},
+    "/api/plan/abort-transaction": {"topic": "t", "partition": 0, "producer_id": "7", "epoch": 0},
 }
 
 
@@ -113,7 +156,10 @@ def test_every_route_is_listed_here(cluster: LocalCluster) -> None:
     routes = make_app(aio.Log(cluster.bootstrap), "", True).router.routes()
     found = {(each.method, each.resource.canonical) for each in routes if each.resource is not None}
     api = {(method, path) for method, path in found if path.startswith("/api/") and method != "HEAD"}
-    assert api == {("GET", path) for path in GETS} | {("POST", path) for path in POSTS}
+    posts = {re.sub("(?<=/plan/).*", "{action}", path) for path in POSTS} | {
+        "/api/do/{action}"
+    }  # it plans first
+    assert api == {("GET", path) for path in GETS} | {("POST", path) for path in posts}
 
 
 def refused(answer: tuple[int, dict[str, str], Any], name: str, value: Any) -> bool:
@@ -124,12 +170,13 @@ def refused(answer: tuple[int, dict[str, str], Any], name: str, value: Any) -> b
 
 @pytest.mark.parametrize(("path", "name"), [(path, name) for path, names in GETS.items() for name in names])
 def test_a_wrong_parameter_is_refused(asked: Browser, path: str, name: str) -> None:
-    right = RIGHT.get(path, {}) | ({"to": "time"} if name == "ms" else {})
+    right = RIGHT.get(path, {"topic": "t", "id": "0:0"}) | ({"to": "time"} if name == "ms" else {})
     for value in GETS[path][name]:
         sent = quote(value, safe="", errors="surrogatepass")
-        place = path.replace("{part}", "value").replace("{topic}", sent if name == "{topic}" else "t")
+        place = path.replace(name, sent) if name.startswith("{") else path
+        place = place.format(part="value", topic="t", broker="0", kind="users")
         others = urlencode({each: text for each, text in right.items() if each != name})
-        answer = asked.ask(f"{place}?{others}" + ("" if name == "{topic}" else f"&{name}={sent}"))
+        answer = asked.ask(f"{place}?{others}" + ("" if name.startswith("{") else f"&{name}={sent}"))
         assert refused(answer, name, value), (value[:50], answer)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from waiting import until
 
 import raftlog
@@ -27,3 +28,32 @@ def test_it_shows_what_its_user_may_see() -> None:
             assert [each["name"] for each in browser.get("groups")["rows"]] == ["orders-readers"]
             assert browser.get("status")["state"] == "well"
             assert browser.ask("/api/topics/salaries")[0] == 403
+
+
+@pytest.mark.slow
+def test_it_changes_only_what_its_user_may() -> None:
+    with LocalCluster(users={"ann": "x"}) as cluster:
+        log = cluster.log
+        log.create_topic("orders")
+        log.allow("ann", "read", "topic", "orders")
+        with (
+            raftlog.connect(servers=cluster.servers, user="ann", password="x") as mine,
+            raftlog.console(mine, write=True) as console,
+        ):
+            browser = Browser(console)
+            for action, wish in {
+                "delete-topic": {"topic": "orders"},
+                "create-topic": {"topic": "mine"},
+                "send-record": {"topic": "orders", "value": "x"},
+            }.items():
+                status, answer = browser.do(action, wish, browser.plan(action, **wish)["seal"], "orders")
+                assert (status, answer["error"]) == (403, "PermissionDenied"), action
+            assert log.topics() == ["orders"]
+            assert log.describe_topic("orders").partitions[0].records == 0
+            assert browser.ask("/api/access/users")[0] == 403
+            assert browser.ask("/api/archive")[0] == 403, "it does not say that there is none"
+            log.allow("ann", "describe", "cluster")
+            until("it may see the broker", lambda: browser.get("brokers/0")["free_bytes"])
+            assert browser.get("brokers/0")["settings"] is None
+            log.allow("ann", "describe-configs", "cluster")
+            until("it may see its settings", lambda: browser.get("brokers/0")["settings"])

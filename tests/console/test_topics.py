@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 import raftlog
-from raftlog.config import TopicConfig
-from raftlog.console.topics import setting_docs
+from raftlog.config import BrokerConfig, TopicConfig
+from raftlog.console.settings import setting_docs
 from raftlog.testing import LocalCluster
 from tests.console.console_kit import Browser
 
@@ -52,7 +52,7 @@ def test_wrong_parameters_are_refused(browser: Browser, query: str) -> None:
 
 def test_a_topic_shows_size_retention_and_who_reads_it(browser: Browser) -> None:
     row = browser.get("topics?search=b")["rows"][0]
-    assert (row["partitions"], row["records"], row["retention_ms"]) == (2, 7, 60_000)
+    assert (row["partitions"], row["records"], row["kept"]) == (2, 7, ["1m"])
     assert row["size_bytes"] > 0
     assert (row["groups"], row["lag"]) == ([{"group": "readers", "lag": 3, "doubt": ""}], 3)
 
@@ -64,8 +64,9 @@ def test_one_topic_shows_partitions_and_settings(browser: Browser) -> None:
         (1, 0, 3),
     ]
     settings = {each["name"]: each for each in topic["settings"]}
-    assert (settings["retention_ms"]["value"], settings["retention_ms"]["differs"]) == (60_000, True)
+    assert (settings["retention_ms"]["value"], settings["retention_ms"]["differs"]) == ("1m", True)
     assert (settings["flush"]["value"], settings["flush"]["differs"]) == ("commit", False)
+    assert (settings["segment_bytes"]["default"], settings["retention_bytes"]["value"]) == ("128MiB", None)
     assert settings["index.interval.bytes"]["value"] == "8192"
 
 
@@ -74,5 +75,6 @@ def test_an_unknown_topic_is_not_found(browser: Browser) -> None:
     assert (status, answer["error"]) == (404, "UnknownTopic")
 
 
-def test_each_setting_is_explained() -> None:
-    assert set(setting_docs()) == set(TopicConfig.model_fields)
+@pytest.mark.parametrize("model", [TopicConfig, BrokerConfig])
+def test_each_setting_is_explained(model) -> None:
+    assert set(setting_docs(model)) == set(model.model_fields)

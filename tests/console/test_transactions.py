@@ -26,8 +26,7 @@ def test_an_open_transaction_is_shown_and_aborted(
                 assert (rows[0]["id"], rows[0]["partitions"]) == ("billing/1", ["payments[0]"])
                 held = browser.get("transactions/payments")
                 assert [(each["id"], each["first_offset"]) for each in held] == [("billing/1", 0)]
-                assert browser.ask("/api/transactions/abort", "POST", {"id": "billing/1"})[0] == 403
-                assert writer.ask("/api/transactions/abort", "POST", {"id": "billing/1"})[0] == 200
+                writer.act("abort-transaction", id="billing/1")
 
         with pytest.raises(TransactionAborted):
             abort_while_it_is_open()

@@ -1,8 +1,9 @@
 // The frame around all pages: navigation, the line about the cluster's health, keys, light and dark.
 
 import { ask, takeToken } from "./api.js";
+import { problemList, sentence, shell } from "./controls.js";
 import { h, svg, update } from "./dom.js";
-import { time } from "./format.js";
+import { counted, time } from "./format.js";
 import { ROUTES } from "./routes.js";
 import { EVERY_MS, View } from "./view.js";
 
@@ -34,6 +35,7 @@ async function openPage({ focus = true } = {}) {
   const name = Object.values(found?.params ?? {})[0] ?? found?.route.name ?? "Not found";
   document.title = `${name} – raftlog`;
   showNavigation();
+  showHealth();
   if (!found) {
     update(main, h("h1", {}, "There is no such page"), h("p", {}, h("a", { href: "/" }, "Overview")));
     return;
@@ -80,32 +82,43 @@ addEventListener("popstate", () => openPage());
 
 const SAYS = { well: "All is well", attention: "Attention", failing: "Failing", unknown: "No answer" };
 
+let health = null;
+
 async function watchHealth() {
-  if (!document.hidden) {
-    try {
-      const status = await ask("status");
-      document.getElementById("cluster").textContent = status.cluster;
-      document.body.classList.toggle("may-write", status.may_write);
-      if (status.trouble) {
-        const last = status.at === null ? "" : ` What you see is from ${time(status.at)}.`;
-        showHealth("failing", "No broker answers", `${status.trouble}.${last} The console keeps trying.`);
-      } else {
-        const says = status.state === "well" ? "" : status.says;
-        showHealth(status.state, SAYS[status.state], says);
-      }
-    } catch (error) {
-      const what = error.status === 401 ? "This address is not complete" : "No console";
-      showHealth("failing", what, error.message);
-    }
-  }
+  if (!document.hidden) await lookAtHealth();
   setTimeout(watchHealth, EVERY_MS);
 }
 
-function showHealth(state, title, text) {
+async function lookAtHealth() {
+  try {
+    const status = await ask("status");
+    document.getElementById("cluster").textContent = status.cluster;
+    document.body.classList.toggle("may-write", status.may_write);
+    shell.variables = status.variables;
+    if (status.trouble) {
+      const last = status.at === null ? "" : ` What you see is from ${time(status.at)}.`;
+      health = { state: "failing", title: "No broker answers", text: `${status.trouble}.${last} The console keeps trying.` };
+    } else {
+      health = { state: status.state, title: SAYS[status.state], text: status.state === "well" ? "" : status.says, problems: status.problems };
+    }
+  } catch (error) {
+    health = { state: "failing", title: error.status === 401 ? "This address is not complete" : "No console", text: error.message };
+  }
+  showHealth();
+}
+
+/** One sentence; on the Overview each problem in its place. */
+function showHealth() {
+  if (!health) return;
+  const { state, title, text } = health;
+  const problems = health.problems?.filter((each) => each.kind !== "behind") ?? []; // the Overview has a table of those
   const element = document.getElementById("health");
   element.className = state;
-  update(element, h("strong", {}, title), text && h("span", {}, text));
+  if (location.pathname !== "/" || problems.length < 2) return update(element, h("strong", {}, title), text && h("span", {}, sentence(text)));
+  update(element, h("strong", {}, title), h("span", {}, counted(problems.length, "problem")), problemList(problems));
 }
+
+addEventListener("acted", lookAtHealth);
 
 // -- keys ----------------------------------------------------------------------------------------------------
 

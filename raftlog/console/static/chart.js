@@ -37,6 +37,7 @@ export function chart({ lines, format, label, span }) {
   return h(
     "figure",
     { class: "chart" },
+    h("div", { class: "scale", "aria-hidden": "true" }, h("span", { class: "top" }, format(top)), h("span", { class: "middle" }, format(top / 2)), h("span", {}, "0")),
     h("div", { class: "plot", onpointermove: point, onpointerdown: point, onpointerleave: hideValues },
       svg(
         "svg",
@@ -44,8 +45,6 @@ export function chart({ lines, format, label, span }) {
         svg("path", { class: "grid", d: `M0,0H${WIDTH}M0,${HEIGHT / 2}H${WIDTH}M0,${HEIGHT}H${WIDTH}` }),
         drawn,
       ),
-      h("span", { class: "top", "aria-hidden": "true" }, format(top)),
-      h("span", { class: "middle", "aria-hidden": "true" }, format(top / 2)),
     ),
     h("figcaption", { "aria-hidden": "true" }, h("span", {}, `${duration(to - from)} ago`), h("span", {}, hour(to))),
   );

@@ -1,10 +1,19 @@
-// States, dialogs, and commands to copy.
+// States, dialogs, tabs, and commands to copy.
 
 import { h } from "./dom.js";
-import { escaped } from "./format.js";
+import { amount, escaped } from "./format.js";
+
+const TOLD_MS = 8000;
 
 /** Shows a state, such as "alive", with a dot of its colour. */
 export const state = (name) => h("span", { class: "state", "data-state": name }, name.replaceAll("_", " "));
+
+/** A sentence, with its plain commands as code. One with quotes stays as it is: a name in it may have backticks. */
+export const sentence = (text) => text.split(/`(raftlog [^`']*)`/).map((part, at) => (at % 2 ? h("code", {}, part) : part));
+
+/** Shows what is wrong, and what to do. */
+export const problemList = (found) =>
+  h("ul", { class: "problems" }, found.map((each) => h("li", { class: each.severity }, h("strong", {}, each.what), ": ", sentence(each.do))));
 
 /** Quotes an argument of a shell command if it needs that. A terminal may obey what is pasted into it. */
 function quoted(text) {
@@ -23,10 +32,16 @@ export function commandLine(fixed, values = [], options = []) {
   return [fixed, ...words.map(quoted)].join(" ");
 }
 
-/** Shows a `commandLine` with a button that copies it. It names the cluster, unless that is the default one. */
+/** What stands before each command, so that it reaches the console's cluster: `Shell.variables` of commands.py. */
+export const shell = { variables: "" };
+
+/** Shows a `commandLine` that only reads. Those that change something are made by their actions. */
 export function command(fixed, values, options) {
-  const cluster = document.getElementById("cluster").textContent;
-  const text = (["", "default"].includes(cluster) ? "" : `RAFTLOG_CLUSTER=${quoted(cluster)} `) + commandLine(fixed, values, options);
+  return copyable(shell.variables + commandLine(fixed, values, options));
+}
+
+/** Shows a whole command, with a button that copies it. */
+export function copyable(text) {
   const copy = async (event) => {
     const button = event.currentTarget;
     await navigator.clipboard.writeText(text);
@@ -53,29 +68,27 @@ export function dialog(view, title, content) {
   return element;
 }
 
-/** Asks before `act` is called, and shows why it has failed. `does`: the button's text; false: there is none. */
-export function confirm(view, { title, text, does, act }) {
-  dialog(view, title, (close) => {
-    const failed = h("p", { class: "failure", role: "alert", hidden: true });
-    const go = async (event) => {
-      event.preventDefault();
-      try {
-        await act();
-        close();
-      } catch (error) {
-        failed.textContent = error.message;
-        failed.hidden = false;
-      }
-    };
-    return [
-      h("div", {}, text),
-      failed,
-      h(
-        "form",
-        { method: "dialog", onsubmit: (event) => event.submitter.value === "yes" && go(event) },
-        h("button", { value: "no" }, "Cancel"),
-        does && h("button", { class: "danger", value: "yes" }, does),
-      ),
-    ];
-  });
+let fading;
+
+/** Says for some seconds what was done, on whatever page. What has failed stays until a click or Escape. */
+export function tell(text, hasFailed = false) {
+  const element = document.getElementById("told");
+  clearTimeout(fading);
+  element.replaceChildren(h("p", { class: hasFailed ? "bad" : null, onclick: () => element.replaceChildren() }, text));
+  if (!hasFailed) fading = setTimeout(() => element.replaceChildren(), TOLD_MS);
+}
+
+addEventListener("keydown", (event) => event.key === "Escape" && document.getElementById("told").replaceChildren());
+
+/** Links to the parts of one page. tabs: [{ name, href, number, isHere, isBad }]. */
+export const tabs = (label, all) =>
+  h("nav", { class: "tabs", "aria-label": label }, all.map(({ name, href, number, isHere, isBad }) =>
+    h("a", { href, "aria-current": isHere ? "page" : null }, name, typeof number === "number" && [" ", h("span", { class: isBad ? "number bad" : "number" }, amount(number))])));
+
+/** A button. settings: more attributes. */
+export const button = (text, onclick, settings = {}) => h("button", { type: "button", onclick, ...settings }, text);
+
+/** The address of a page, without the parameters that are null or undefined. */
+export function link(path, parameters) {
+  return `${path}?${new URLSearchParams(Object.entries(parameters).filter(([, value]) => value !== null && value !== undefined))}`;
 }

@@ -24,23 +24,26 @@ export function amount(number) {
 /** "1 topic", "2 topics" */
 export const counted = (number, what) => `${amount(number)} ${what}${number === 1 ? "" : "s"}`;
 
-/** 12.3 MB; less than 10 B with a tenth, for rates */
-export function bytes(number) {
-  for (const [unit, size] of [["TB", 1e12], ["GB", 1e9], ["MB", 1e6], ["kB", 1e3]]) {
-    if (number >= size) return `${short.format(number / size)} ${unit}`;
+/** In the largest of some units, with a tenth below 10: as `about_size` and `about_span` of raftlog/units.py. */
+function about(number, units) {
+  for (const [at, [unit, size]] of units.entries()) {
+    const steps = Math.abs(number) < 10 * size && size > 1 ? 10 : 1;
+    const many = Math.round((number / size) * steps) / steps;
+    if (at === units.length - 1 || Math.abs(many) * size < units[at + 1][1]) return `${many}${unit}`;
   }
-  return `${rate(number)} B`;
 }
+
+const SIZES = ["B", "kB", "MB", "GB", "TB", "PB", "EB"].map((unit, power) => [unit, 1000 ** power]);
+const SPANS = [["s", 1e3], ["m", 60e3], ["h", 3600e3], ["d", 86400e3]];
+
+/** "512B" or "1.2GB"; less than 10 bytes with a tenth, for rates */
+export const bytes = (number) => (number < 10 ? `${rate(number)}B` : about(number, SIZES));
 
 /** 0.25, 12 or 12,345 per second */
 export const rate = (number) => (number < 10 ? short.format(Math.round(number * 10) / 10) : amount(number));
 
-/** "3 s", "12 min", "5 h" or "2 days" */
-export function duration(seconds) {
-  if (seconds < 90) return `${whole.format(Math.max(seconds, 0))} s`;
-  if (seconds < 5400) return `${whole.format(seconds / 60)} min`;
-  return seconds < 129600 ? `${short.format(seconds / 3600)} h` : `${short.format(seconds / 86400)} days`;
-}
+/** "3s", "12m", "2.5h" or "7d" */
+export const duration = (seconds) => about(Math.max(Math.round(seconds), 0) * 1000, SPANS);
 
 /** Date and time in the reader's time zone, for seconds since the epoch. */
 export const time = (seconds) => moment.format(seconds * 1000).replace(",", "");

@@ -1,9 +1,11 @@
 // One record: a line in the list, and everything about it when it is opened.
 
 import { bytesOf, hexLines, hexOf, readable, tree, visible } from "./content.js";
+import { button } from "./controls.js";
 import { h, update } from "./dom.js";
 import { bytes, count } from "./format.js";
 import { parseJson } from "./json.js";
+import { asTyped, patternOf, sendAgain, sendRecord } from "./send.js";
 
 const LINE = 300;
 const BEFORE_MATCH = 24;
@@ -23,7 +25,7 @@ const moment = new Intl.DateTimeFormat("en-CA", PARTS);
 const momentInZone = new Intl.DateTimeFormat("en-CA", { ...PARTS, timeZoneName: "short" });
 const NO_TIME = -1;
 const isTime = (ms) => !isNaN(new Date(ms)); // clients may send any number, such as nanoseconds
-const timeOf = (ms, format = moment) => (ms === NO_TIME ? "no time" : isTime(ms) ? format.format(ms).replace(",", "") : `${ms} ms`);
+export const timeOf = (ms, format = moment) => (ms === NO_TIME ? "no time" : isTime(ms) ? format.format(ms).replace(",", "") : `${ms} ms`);
 
 /** What is above the lines of the list. */
 export function heads() {
@@ -38,13 +40,13 @@ export const keyWidth = ({ key }) => (key ? key.text?.length ?? key.size * 2 : 0
 export function recordRow(page, row, isNew) {
   const kind = KINDS[row.kind];
   const detail = h("div", { class: "detail", hidden: true });
-  const button = h(
+  const opener = h(
     "button",
     {
       type: "button", class: "record", "aria-expanded": "false",
       onclick: () => {
         const isOpen = (detail.hidden = !detail.hidden);
-        button.setAttribute("aria-expanded", `${!isOpen}`);
+        opener.setAttribute("aria-expanded", `${!isOpen}`);
         if (!detail.hasChildNodes()) fill(page, row, detail);
       },
     },
@@ -57,13 +59,13 @@ export function recordRow(page, row, isNew) {
       isRecord(row) && (row.value ? line(row.value, page.marked) : h("span", { class: "badge", title: "A record without a value. In a compacted topic it deletes its key" }, "tombstone"))),
     h("span", { class: "size" }, row.value ? bytes(row.value.size) : ""),
   );
-  return h("li", { class: isNew ? "new" : null }, button, detail);
+  return h("li", { class: isNew ? "new" : null }, opener, detail);
 }
 
 const isRecord = (row) => !["commit", "abort", "unreadable"].includes(row.kind);
 
 /** A key or value in one line: its beginning, or what was searched if that comes later. */
-function line(data, marked) {
+export function line(data, marked) {
   if (data.size === 0) return h("span", { class: "none" }, "empty");
   if (data.text === undefined) return h("span", { class: "hex" }, readable(bytesOf(data).subarray(0, LINE)));
   const place = marked ? data.text.search(marked) : 0;
@@ -96,15 +98,29 @@ async function fill(page, row, detail) {
   update(
     detail,
     KINDS[row.kind] && h("p", { class: "muted" }, `${KINDS[row.kind][1]}.`),
-    h("dl", { class: "facts-line" }, facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
+    h("div", { class: "tools" }, factsLine(facts), !row.kind && sendButtons(page, row, shown)),
     isRecord(row) && (shown.value ? part(page, row, "value", "Value", shown.value) : h("p", { class: "muted" }, "A tombstone: the record has no value.")),
     shown.key && part(page, row, "key", "Key", shown.key, h("button", { type: "button", class: "small", onclick: () => page.onlyKey(patternOf(shown.key)) }, "Only this key")),
-    shown.headers?.length && h("section", {}, h("h3", {}, "Headers"), h("dl", { class: "headers" }, shown.headers.map(([name, value]) => [
-      h("dt", {}, visible(name)),
-      h("dd", {}, value ? (value.text === undefined ? hexOf(bytesOf(value)) : h("bdi", {}, visible(value.text))) : h("span", { class: "none" }, "no value")),
-    ]))),
+    headerList(shown.headers),
     isRecord(row) && page.commandFor(row),
   );
+}
+
+/** facts: [name, value] each. */
+export const factsLine = (facts) => h("dl", { class: "facts-line" }, facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))));
+
+export const headerList = (headers = []) =>
+  headers.length > 0 && h("section", {}, h("h3", {}, "Headers"), h("dl", { class: "headers" }, headers.map(([name, value]) => [
+    h("dt", {}, visible(name)),
+    h("dd", {}, value ? (value.text === undefined ? hexOf(bytesOf(value)) : h("bdi", {}, visible(value.text))) : h("span", { class: "none" }, "no value")),
+  ])));
+
+function sendButtons(page, row, shown) {
+  const typed = asTyped(shown);
+  return [
+    button("Send again…", () => sendAgain(page.view, page.topic, row), { class: "small" }),
+    typed && button("Edit a copy…", () => sendRecord(page.view, page.topic, () => page.sent(), typed), { class: "small" }),
+  ];
 }
 
 function batchOf(batch) {
@@ -113,14 +129,8 @@ function batchOf(batch) {
   return `${records} in ${bytes(batch.size)}, ${batch.compression} of ${bytes(batch.plain_size)}`;
 }
 
-/** What finds exactly this key (raftlog/record/search.py). A field cannot hold line ends and the like. */
-const patternOf = (key) =>
-  key.text === undefined || /[^ -~\u00a0-\uffff]/.test(key.text)
-    ? `hex:${hexOf(bytesOf(key))}`
-    : /^(hex|text):/.test(key.text) ? `text:${key.text}` : key.text;
-
-/** A key or a value, as JSON, text or bytes. */
-function part(page, row, name, title, data, ...actions) {
+/** A key or a value, as JSON, text or bytes. page: has `marked` and `save`, or is empty. */
+export function part(page, row, name, title, data, ...actions) {
   const json = data.text !== undefined && !data.is_cut ? parseJson(data.text) : null;
   const ways = {
     JSON: json && (() => tree(json, page.marked)),
@@ -151,7 +161,7 @@ function part(page, row, name, title, data, ...actions) {
       h("span", { class: "choice", role: "group", "aria-label": `${title} as` }, buttons),
       ...actions,
       !data.is_cut && h("button", { type: "button", class: "small", onclick: copy }, "Copy"),
-      h("button", { type: "button", class: "small", onclick: () => page.save(row, name) }, `Save all ${bytes(data.size)}`),
+      page.save && h("button", { type: "button", class: "small", onclick: () => page.save(row, name) }, `Save all ${bytes(data.size)}`),
     ),
     data.is_cut && h("p", { class: "muted" }, `The first ${bytes(bytesOf(data).length)} of ${bytes(data.size)}.`),
     content,

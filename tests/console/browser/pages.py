@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from selenium.common.exceptions import StaleElementReferenceException
 from selenium.webdriver import Chrome
+from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.ui import WebDriverWait
 from waiting import PATIENCE_S
@@ -15,6 +18,12 @@ from waiting import PATIENCE_S
 from raftlog.console.server import Console
 
 T = TypeVar("T")
+FOCUSED = """
+const element = document.activeElement;
+return element.matches("body, main") ? "" : (element.labels?.[0] ?? element).innerText.trim();
+"""
+STOPS_MAX = 100
+"""No page has more places where the Tab key stops."""
 
 
 class Pages:
@@ -66,6 +75,38 @@ class Pages:
         element = self.until(look)
         assert element is not None
         return element
+
+    def type(self, *keys: str) -> None:
+        """Press keys, wherever the focus is."""
+        ActionChains(self.driver, duration=0).send_keys(*keys).perform()
+
+    def focused(self) -> str:
+        """The text of what has the focus, or of its label."""
+        return str(self.driver.execute_script(FOCUSED))
+
+    def tab_to(self, text: str, is_whole: bool = False) -> None:
+        """Press Tab until the focus is on something that shows a text."""
+        self.wait_for(text)
+        for _ in range(STOPS_MAX):
+            if self.focused() == text or (not is_whole and text in self.focused()):
+                return
+            self.type(Keys.TAB)
+        raise AssertionError(f"the Tab key does not get to {text!r}")
+
+    def press(self, text: str) -> None:
+        """Go to a button or a link by keyboard, and press Enter."""
+        self.tab_to(text, is_whole=True)
+        self.type(Keys.ENTER)
+
+    @contextmanager
+    def as_phone(self) -> Iterator[None]:
+        """Make the page as narrow as that of a small phone, which no window can be."""
+        size = {"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": False}
+        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+        try:
+            yield
+        finally:
+            self.driver.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
 
     def errors(self) -> list[dict[str, Any]]:
         """What was reported in the browser's console since the last call."""

@@ -28,6 +28,7 @@ from raftlog.console.server import Console
 from raftlog.testing import LocalCluster
 from tests.console.browser.chromium import chromium
 from tests.console.browser.pages import Pages
+from tests.console.console_kit import bury
 
 IMAGES: Final = Path(__file__).parents[3] / "docs" / "images"
 SIZE: Final = (1280, 800)
@@ -152,9 +153,9 @@ def made_up_past() -> Iterator[None]:
         yield
 
 
-def shoot(pages: Pages, name: str) -> None:
-    """Save what the browser shows, once all is well: followers are behind for a moment now and then."""
-    pages.wait_for("All is well", "#health")
+def shoot(pages: Pages, name: str, health: str = "All is well") -> None:
+    """Save what the browser shows, once it has this health: followers lag for a moment now and then."""
+    pages.wait_for(health, "#health")
     pages.driver.execute_script(FONTS)
     pages.driver.execute_async_script("document.fonts.ready.then(() => requestAnimationFrame(arguments[0]))")
     settings = {"format": "webp", "quality": QUALITY}
@@ -164,7 +165,7 @@ def shoot(pages: Pages, name: str) -> None:
     print(f"{path} {path.stat().st_size / 1000:.0f} kB")
 
 
-def shoot_all(pages: Pages, console: Console) -> None:
+def shoot_all(pages: Pages, console: Console, log: Log) -> None:
     """Take a picture of each page."""
     pages.open(console, "/", "/s in")
     pages.until(lambda: "writes" in pages.text(".table"))
@@ -174,6 +175,11 @@ def shoot_all(pages: Pages, console: Console) -> None:
     shoot(pages, "console-topics")
     pages.open(console, "/topics/orders", "Settings")
     shoot(pages, "console-topic")
+    pages.find("main button", "Change…").click()
+    pages.find("[name=retention_ms]").clear()
+    pages.find("[name=retention_ms]").send_keys("2d")
+    pages.wait_for("retention_ms=2d", "dialog")
+    shoot(pages, "console-action")
     pages.open(console, "/records?topic=orders&search=refused", "50 records")
     pages.driver.find_elements("css selector", ".record")[2].click()
     pages.find(".tree")
@@ -189,6 +195,12 @@ def shoot_all(pages: Pages, console: Console) -> None:
     pages.driver.find_elements("css selector", ".record")[1].click()
     pages.find(".tree")
     shoot(pages, "console-dark")
+    pages.driver.execute_script("localStorage.removeItem('raftlog-theme')")
+    log.create_topic("videos")
+    for number, reason in enumerate(("no such codec: prores", "the file ends too early", "no audio track")):
+        bury(log, "videos", [b'{"file": "uploads/%d.mov", "height": 1080}' % (4711 + number)], reason)
+    pages.open(console, "/dead-letters?topic=videos", "no audio track")
+    shoot(pages, "console-dead-letters", "3 dead letters")
 
 
 def main() -> None:
@@ -198,10 +210,12 @@ def main() -> None:
         with (
             traffic(cluster.log),
             made_up_past(),
-            raftlog.console(Log(msgspec.structs.replace(cluster.bootstrap, name="default"))) as console,
+            raftlog.console(
+                Log(msgspec.structs.replace(cluster.bootstrap, name="default")), write=True
+            ) as console,
             chromium(*SIZE, scale=SCALE) as driver,
         ):
-            shoot_all(Pages(driver), console)
+            shoot_all(Pages(driver), console, cluster.log)
 
 
 if __name__ == "__main__":

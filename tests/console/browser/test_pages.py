@@ -113,7 +113,14 @@ def test_a_page_opens(pages: Pages, console: Console) -> None:
         ("/group?name=billing", "orders"),
         ("/queues", "videos"),
         ("/queue?topic=videos&group=workers", "Nobody takes tasks now"),
+        ("/tasks?topic=videos", "waiting"),
+        ("/dead-letters?topic=videos", "There are no dead letters"),
         ("/transactions", "transactions"),
+        ("/access", "Nobody has a password yet"),
+        ("/access?of=permissions", "everybody may do everything"),
+        ("/access?of=quotas", "Nobody is limited"),
+        ("/archive", "has no archive"),
+        ("/brokers/1", "orders[0]"),
     ],
 )
 def test_each_page_opens(pages: Pages, console: Console, path: str, shows: str) -> None:
@@ -126,6 +133,8 @@ def test_what_people_read_is_right(cluster: LocalCluster, pages: Pages, console:
     pages.find(".charts .middle")
     labels = [pages.texts(f".charts {each}") for each in (".top", ".middle")]
     assert all(top != middle for top, middle in zip(*labels, strict=True)), labels
+    scale, plot = (pages.find(f".charts {each}").rect for each in (".scale", ".plot"))
+    assert scale["x"] + scale["width"] <= plot["x"], "no label hides the curve"
     with cluster.log.consumer("orders", group="never") as consumer:
         consumer.poll(timeout=PATIENCE_S)
         pages.open(console, "/groups?search=never", "not committed")
@@ -302,6 +311,10 @@ def test_a_broker_dies_while_the_page_is_open(cluster: LocalCluster, pages: Page
     try:
         pages.until(lambda: "All is well" not in pages.text("#health"))
         pages.find(".state[data-state=lost]")
+        pages.wait_for("broker 1 does not answer", "[aria-label='Replicas that are behind']")
+        pages.until(lambda: pages.text().count("check that Ray runs") == 1)
+        pages.open(console, "/topics/orders", "unreachable")
+        pages.open(console, "/brokers/1", "unreachable")
         pages.open(console, "/records?topic=orders", "50 records")  # from the new leaders
     finally:
         cluster.restart_broker(1)
@@ -418,7 +431,7 @@ def test_another_choice_goes_on_with_it_while_a_search_or_live_runs(pages: Pages
     pages.find("form.search .main", "Stop")
     pages.find("[name=key]").send_keys("k3", Keys.ENTER)
     pages.until(lambda: "key=k3" in pages.driver.current_url)
-    pages.wait_for("--key=k3", ".shell")
+    pages.wait_for("--key k3", ".shell")
     assert "Live" in pages.text(".found")
 
 
@@ -467,8 +480,8 @@ def test_a_large_value_can_be_saved(
     pages.driver.execute_cdp_cmd("Browser.setDownloadBehavior", where)
     pages.open(console, "/records?topic=large", "1 record")
     pages.find(".record").click()
-    pages.wait_for("The first 1.05 MB of 2.2 MB", ".detail")
-    pages.find("button", "Save all 2.2 MB").click()
+    pages.wait_for("The first 1MB of 2.2MB", ".detail")
+    pages.find("button", "Save all 2.2MB").click()
     saved = tmp_path / "large-0-0.value"
     pages.until(lambda: saved.exists() and saved.stat().st_size == len(value))
     assert saved.read_bytes() == value

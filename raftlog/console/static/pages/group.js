@@ -1,7 +1,8 @@
 // One group: its members, how far it is behind in each partition, and the reset of its offsets.
 
+import { onlyReads } from "../action.js";
 import { chart, spark } from "../chart.js";
-import { command, dialog, state } from "../controls.js";
+import { command, dialog, state, tell } from "../controls.js";
 import { h, update } from "../dom.js";
 import { amount, count, counted, duration, rate } from "../format.js";
 import { List, table } from "../table.js";
@@ -46,7 +47,7 @@ export function open(view) {
 }
 
 /** A number that stands out, with what it counts. */
-export const fact = (value, what) => h("div", { class: "fact" }, h("strong", {}, value), h("span", {}, what));
+export const fact = (value, what, href) => h(href ? "a" : "div", { class: "fact", href }, h("strong", {}, value), h("span", {}, what));
 
 function trendFact({ lag, trend, doubt }) {
   if (doubt) return [doubt, "so it counts from the first record"];
@@ -125,6 +126,7 @@ function openReset(view, name, group) {
       const offsets = Object.fromEntries(seen.rows.map((row) => [row.partition, row.offset]));
       await view.post("group/reset", { group: name, topic: wish.topic, offsets });
       element.close();
+      tell(`Group ${name} is reset.`);
     } catch (error) {
       problem = error.message;
       show();
@@ -145,7 +147,7 @@ function openReset(view, name, group) {
       problem && h("p", { class: "failure", role: "alert" }, problem),
       h("div", { class: "preview", "aria-live": "polite" }, seen ? preview(seen) : !problem && h("p", { class: "muted" }, "Looking up the offsets…")),
       group.members.length > 0 && h("p", { class: "note" }, "The group has members. Stop them first: while they run, only they can commit offsets."),
-      !view.mayWrite && h("p", { class: "note" }, "This console only reads. `raftlog console --write` can do it, or this command:"),
+      !view.mayWrite && onlyReads(),
       command("raftlog groups reset", [name, wish.topic], shell(wish)),
       h(
         "form",

@@ -5,6 +5,8 @@ import { state } from "../controls.js";
 import { h } from "../dom.js";
 import { amount, bytes, count, counted, rate } from "../format.js";
 import { table } from "../table.js";
+import { behindBy, brokerLink, replicaName } from "./broker.js";
+import { fact } from "./group.js";
 
 const SPAN_S = 900;
 
@@ -14,29 +16,26 @@ export function open(view) {
     if (!seen.brokers) return view.show(h("h1", {}, "Overview"), h("p", { class: "empty" }, "No broker has answered yet."));
     view.show(
       h("h1", {}, "Overview"),
-      seen.problems.length > 1 && problems(seen.problems),
       numbers(seen),
+      seen.behind.length > 0 && h("section", {}, h("h2", {}, "Replicas that are behind"), behind(seen)),
       h("section", { class: "charts" }, traffic(seen.traffic)),
       h("section", {}, h("h2", {}, "Brokers"), brokers(seen.brokers)),
     );
   });
 }
 
-const problems = (found) =>
-  h("ul", { class: "problems" }, found.map((each) => h("li", { class: each.severity }, h("strong", {}, each.what), `: ${each.do}`)));
-
 function numbers(seen) {
-  const fact = (value, what, href) => h(href ? "a" : "div", { class: "fact", href }, h("strong", {}, value), h("span", {}, what));
   const alive = seen.brokers.filter((broker) => broker.state !== "lost").length; // draining ones serve, too
   return h(
     "section",
     { class: "facts", "aria-label": "In numbers" },
     fact(alive === seen.brokers.length ? alive : `${alive} of ${seen.brokers.length}`, alive === 1 ? "broker alive" : "brokers alive"),
     fact(amount(seen.topics), seen.topics === 1 ? "topic" : "topics", "/topics"),
-    fact(amount(seen.partitions), seen.partitions === 1 ? "partition" : "partitions"),
+    fact(amount(seen.partitions), `${seen.partitions === 1 ? "partition" : "partitions"}${seen.internal ? `, and\u00a0${count(seen.internal)}\u00a0internal` : ""}`),
     fact(amount(seen.records), "records"),
     fact(bytes(seen.size_bytes), "in each replica"),
     fact(amount(seen.groups), seen.groups === 1 ? "group" : "groups", "/groups"),
+    seen.dead !== null && fact(h("span", { class: seen.dead ? "bad" : null }, amount(seen.dead)), seen.dead === 1 ? "dead letter" : "dead letters", "/queues?sort=-dead"),
   );
 }
 
@@ -62,12 +61,33 @@ function traffic({ records_in, bytes_in, bytes_out }) {
   ];
 }
 
+function behind({ behind: causes, more_behind }) {
+  const many = ({ partitions, internal }) => `${counted(partitions, "partition")}${internal ? `, and ${count(internal)} internal` : ""}`;
+  const which = ({ partitions, named, has_metadata }) => [
+    named.map((row, at) => [at ? ", " : "", replicaName(row)]),
+    partitions > named.length && ` and ${count(partitions - named.length)} more`,
+    has_metadata && (partitions ? ", and the metadata" : "the metadata"),
+  ];
+  const columns = [
+    { label: "Broker", cell: (cause) => brokerLink(cause.broker) },
+    { label: "State", cell: (cause) => [state(cause.state), h("div", { class: "narrow muted" }, cause.reason, h("br"), many(cause))] },
+    { label: "Partitions", right: true, wide: true, cell: (cause) => [count(cause.partitions), cause.internal > 0 && h("div", { class: "muted" }, `and ${count(cause.internal)} internal`)] },
+    { label: "Behind by up to", right: true, cell: behindBy },
+    { label: "Why", wide: true, cell: (cause) => cause.reason },
+    { label: "Which", wide: true, cell: which },
+  ];
+  return [
+    table({ columns, rows: causes, key: (cause) => `${cause.broker} ${cause.state} ${cause.reason}`, label: "Replicas that are behind" }),
+    more_behind > 0 && h("p", { class: "muted" }, `The pages of the brokers have ${counted(more_behind, "more reason")}.`),
+  ];
+}
+
 function brokers(found) {
   const columns = [
-    { label: "Broker", cell: (broker) => h("strong", {}, broker.id) },
+    { label: "Broker", cell: (broker) => brokerLink(broker.id) },
     { label: "State", cell: (broker) => state(broker.state) },
     { label: "Doing", cell: doing },
-    { label: "Leads", right: true, cell: (broker) => count(broker.leaders) },
+    { label: "Leads", right: true, wide: true, cell: (broker) => count(broker.leaders) },
     { label: "Replicas", right: true, wide: true, cell: (broker) => count(broker.replicas) },
     { label: "Disk free", right: true, cell: (broker) => (broker.free_bytes === null ? "–" : bytes(broker.free_bytes)) },
     { label: "Node", wide: true, cell: (broker) => h("code", { title: broker.node }, broker.node.slice(0, 12)) },
@@ -81,7 +101,7 @@ function doing(broker) {
   const all = [];
   if (broker.storage_fault) all.push(h("span", { class: "bad" }, broker.storage_fault));
   if (broker.state === "draining") all.push(`hands over ${counted(broker.replicas, "replica")}`);
-  if (broker.behind) all.push(`catches up with ${counted(broker.behind, "partition")}`);
+  if (broker.behind) all.push(`is behind with ${counted(broker.behind, "replica")}`);
   if (broker.rates?.elections) all.push(`won ${counted(broker.rates.elections, "election")}`);
   if (broker.rates?.records_in) all.push(`writes ${rate(broker.rates.records_in)} records/s`);
   if (broker.rates?.bytes_out) all.push(`sends ${bytes(broker.rates.bytes_out)}/s`);

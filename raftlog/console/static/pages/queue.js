@@ -1,11 +1,12 @@
 // One queue: its workers, and its tasks in each partition.
 
 import { chart } from "../chart.js";
+import { link, tabs } from "../controls.js";
 import { h } from "../dom.js";
 import { amount, count, rate } from "../format.js";
 import { List, table } from "../table.js";
 import { fact } from "./group.js";
-import { age, workers } from "./queues.js";
+import { age, dead, queueLink, workers } from "./queues.js";
 
 export function open(view) {
   const { topic, group } = view.query;
@@ -15,15 +16,13 @@ export function open(view) {
     const queue = await view.get("queue", { topic, group, ...list.query });
     const seen = queue.summary;
     view.show(
-      h("nav", { class: "trail", "aria-label": "Where this is" }, h("a", { href: "/queues" }, "Queues")),
-      h("header", {}, h("h1", {}, topic), h("a", { href: `/topics/${topic}` }, "Topic")),
+      queueHead(seen, "/queue"),
       h(
         "section",
         { class: "facts", "aria-label": "In numbers" },
-        fact(amount(seen.waiting), "waiting"),
-        fact(amount(seen.running), "running"),
-        fact(amount(seen.delayed), "delayed"),
-        fact(amount(seen.failed), "failed before"),
+        fact(dead(seen), seen.dead === 1 ? "dead letter" : "dead letters", queueLink(seen, "/dead-letters")),
+        ["waiting", "running", "delayed"].map((state) => fact(amount(seen[state]), state, link("/tasks", { topic, group, state }))),
+        fact(amount(seen.failed), "of these have failed before"),
         fact(age(seen.oldest_s), "since the oldest was put"),
         fact(workers(seen), seen.workers === 1 ? "worker" : "workers"),
       ),
@@ -39,6 +38,22 @@ export function open(view) {
       })),
     );
   });
+}
+
+/** What is above the three pages of a queue. numbers: those that the page has just counted itself. */
+export function queueHead(queue, here, numbers = {}) {
+  const { tasks = queue.waiting + queue.running + queue.delayed, letters = queue.dead } = numbers;
+  const tab = (name, path, number, isBad) => ({ name, href: queueLink(queue, path), number, isBad, isHere: path === here });
+  return [
+    h("nav", { class: "trail", "aria-label": "Where this is" }, h("a", { href: "/queues" }, "Queues")),
+    h(
+      "header",
+      {},
+      h("h1", {}, queue.topic, queue.group !== "workers" && h("span", { class: "muted" }, ` of ${queue.group}`)),
+      h("a", { class: "button", href: `/topics/${encodeURIComponent(queue.topic)}` }, "Topic"),
+    ),
+    tabs("Parts of the queue", [tab("Summary", "/queue"), tab("Tasks", "/tasks", tasks), tab("Dead letters", "/dead-letters", letters, letters > 0)]),
+  ];
 }
 
 const WORKERS = [

@@ -1,6 +1,7 @@
 // Queues of tasks: what waits, and whether somebody works on it.
 
 import { spark } from "../chart.js";
+import { link } from "../controls.js";
 import { h } from "../dom.js";
 import { amount, count, duration } from "../format.js";
 import { List } from "../table.js";
@@ -27,16 +28,20 @@ export const age = (seconds) => (seconds === null ? "–" : duration(seconds));
 /** Tasks that wait while nobody takes them need attention. */
 export const workers = ({ workers, waiting }) => h("span", { class: !workers && waiting ? "warn" : null }, workers ? count(workers) : "none");
 
-const queueLink = ({ topic, group }) => `/queue?${new URLSearchParams({ topic, group })}`;
+/** How many dead letters a queue has. */
+export const dead = (queue) => (queue.dead === null ? h("span", { title: "Their leader does not say" }, "?") : h("span", { class: queue.dead ? "bad" : null }, amount(queue.dead)));
+
+export const queueLink = ({ topic, group }, path = "/queue") => link(path, { topic, group });
 
 const COLUMNS = [
   { name: "topic", label: "Queue", sorts: true, cell: (queue) => h("a", { href: queueLink(queue), class: "name" }, queue.topic) },
   { name: "group", label: "Group", wide: true, sorts: true, cell: (queue) => queue.group },
+  { name: "dead", label: "Dead", right: true, sorts: true, cell: (queue) => h("a", { href: queueLink(queue, "/dead-letters"), title: "Its dead letters" }, dead(queue)) },
   { name: "waiting", label: "Waiting", right: true, sorts: true, cell: (queue) => amount(queue.waiting) },
-  { name: "running", label: "Running", right: true, sorts: true, cell: (queue) => amount(queue.running) },
+  { name: "running", label: "Running", right: true, wide: true, sorts: true, cell: (queue) => amount(queue.running) },
   { name: "delayed", label: "Delayed", right: true, wide: true, sorts: true, cell: (queue) => amount(queue.delayed) },
   { name: "failed", label: "Failed before", right: true, wide: true, sorts: true, cell: (queue) => amount(queue.failed) },
-  { name: "oldest_s", label: "Oldest", right: true, sorts: true, cell: (queue) => age(queue.oldest_s) },
+  { name: "oldest_s", label: "Oldest", right: true, wide: true, sorts: true, cell: (queue) => age(queue.oldest_s) },
   { name: "workers", label: "Workers", right: true, sorts: true, cell: workers },
   { label: "Last hour", wide: true, cell: (queue) => spark(queue.history, `Open tasks of ${queue.topic} over the last hour`) },
 ];

@@ -2,10 +2,11 @@
 
 import { download, lines } from "../api.js";
 import { markerOf } from "../content.js";
-import { command } from "../controls.js";
+import { button, command, shell } from "../controls.js";
 import { h, update } from "../dom.js";
 import { count, counted } from "../format.js";
 import { heads, keyWidth, recordRow } from "../record.js";
+import { sendRecord } from "../send.js";
 
 const PAGE = 50;
 const LIVE_MAX = 500;
@@ -23,7 +24,7 @@ export async function open(view) {
   const page = new Page(view, topic);
   try {
     const [found, status] = await Promise.all([view.get(`topics/${encodeURIComponent(topic)}`), view.get("status")]);
-    document.getElementById("cluster").textContent = status.cluster; // the shown commands need it
+    shell.variables = status.variables; // the shown commands need them
     page.show(found.summary.partitions);
     page.search();
   } catch (error) {
@@ -117,7 +118,7 @@ class Page {
     );
     this.view.show(
       h("nav", { class: "trail", "aria-label": "Where this is" }, h("a", { href: "/topics" }, "Topics"), " ", h("a", { href: `/topics/${this.topic}` }, this.topic)),
-      h("header", {}, h("h1", {}, `Records of ${this.topic}`), h("a", { class: "button", href: "/records" }, "Another topic")),
+      h("header", {}, h("h1", {}, `Records of ${this.topic}`), h("a", { class: "button", href: "/records" }, "Another topic"), button("Send a record…", () => sendRecord(this.view, this.topic, () => this.sent()))),
       form,
       h("div", { class: "found" }, this.status, this.bar),
       this.shell,
@@ -126,8 +127,8 @@ class Page {
       this.after,
     );
     new IntersectionObserver((entries) => {
-      const button = this.after.querySelector("button");
-      if (entries.some((entry) => entry.isIntersecting) && scrollY > 0 && !this.running) button?.click();
+      const more = this.after.querySelector("button");
+      if (entries.some((entry) => entry.isIntersecting) && scrollY > 0 && !this.running) more?.click();
     }, { rootMargin: "400px" }).observe(this.after);
   }
 
@@ -290,6 +291,11 @@ class Page {
   /** The command that prints one record. */
   commandFor(row) {
     return command("raftlog consume --json", [this.topic], [["-p", placeOf(row.partition, row.offset, row.offset)]]);
+  }
+
+  /** Shows the record that was just sent, if this list begins with the newest. */
+  sent() {
+    if (this.wish.from === "newest") this.search();
   }
 
   /** Searches only the records with this key. */

@@ -1,11 +1,16 @@
 // One topic: its partitions, who reads it, and its settings.
 
 import { chart } from "../chart.js";
+import { button, state } from "../controls.js";
 import { h } from "../dom.js";
-import { amount, bytes, count, duration, rate } from "../format.js";
-import { List, table } from "../table.js";
+import { amount, bytes, count, counted, rate } from "../format.js";
+import { sendRecord } from "../send.js";
+import { settingTables } from "../settings.js";
+import { List } from "../table.js";
+import { alterTopic, deleteTopic } from "../topic_forms.js";
+import { behindBy, isWell } from "./broker.js";
 import { fact } from "./group.js";
-import { doubted, groupLink, retention } from "./topics.js";
+import { deadBadge, doubted, readerLink, retention } from "./topics.js";
 
 export function open(view) {
   const name = view.params.topic;
@@ -19,7 +24,9 @@ export function open(view) {
         "header",
         {},
         h("h1", {}, name),
-        h("a", { class: "button", href: `/transactions?topic=${name}` }, "Open transactions"),
+        button("Change…", () => alterTopic(view, topic, list.refresh)),
+        button("Delete…", () => deleteTopic(view, name)),
+        button("Send a record…", () => sendRecord(view, name, list.refresh)),
         h("a", { class: "button main", href: `/records?topic=${name}` }, "Records"),
       ),
       h(
@@ -40,29 +47,40 @@ export function open(view) {
           h("h2", {}, "Records per second"),
           chart({ lines: [{ label: "written", points: topic.traffic }], format: rate, label: "Records per second", span: 900 }),
         ),
-        h("div", { class: "card" }, h("h2", {}, "Read by"), groups(topic.groups)),
+        h("div", { class: "card" }, h("h2", {}, "Read by"), groups(name, topic.groups)),
       ),
-      h("section", {}, h("h2", {}, "Partitions"), list.table(topic.partitions, {
+      h("section", {}, h("header", {}, h("h2", {}, "Partitions"), h("a", { href: `/transactions?topic=${name}` }, "Open transactions")), list.table(topic.partitions, {
         columns: partitions(name), key: (each) => each.index, label: "Partitions", what: "partition",
       })),
-      h("section", {}, h("h2", {}, "Settings"), settings(topic.settings)),
+      h("section", {}, h("h2", {}, "Settings"), settingTables(topic.settings)),
     );
   });
 }
 
-function groups(found) {
+function groups(topic, found) {
   if (!found.length) return h("p", { class: "muted" }, "No group has read this topic.");
   const most = Math.max(...found.map(({ lag }) => lag), 1);
+  const behind = (reader) => (reader.is_queue ? `${counted(reader.lag, "task")} not finished` : `${amount(reader.lag)} behind${doubted(reader)}`);
   return h("ul", { class: "bars" }, found.map((reader) =>
     h(
       "li",
-      { key: reader.group },
-      h("a", { href: groupLink(reader.group) }, reader.group),
-      h("span", {}, reader.lag ? `${amount(reader.lag)} behind${doubted(reader)}` : "up to date"),
+      { key: `${reader.is_queue} ${reader.group}` },
+      h("span", {}, h("a", { href: readerLink(topic, reader) }, reader.group), deadBadge(topic, reader)),
+      h("span", {}, reader.lag ? behind(reader) : "up to date"),
       h("meter", { max: most, value: reader.lag, "aria-hidden": "true" }),
     ),
   ));
 }
+
+/** Those that are in sync side by side, and a line for each other one. */
+const replicas = ({ states }) =>
+  h(
+    "div",
+    { class: "replicas" },
+    states.some(isWell) && h("span", {}, states.filter(isWell).map((each) => each.broker).join(", "), h("span", { class: "muted" }, " in\u00a0sync")),
+    states.filter((each) => !isWell(each)).map((each) =>
+      h("span", { class: "behind" }, `${each.broker} `, state(each.state), (each.lag || each.lag_entries) > 0 && `, ${behindBy(each)} behind`, h("span", { class: "muted" }, `: ${each.reason}`))),
+  );
 
 const partitions = (topic) => [
   {
@@ -71,41 +89,11 @@ const partitions = (topic) => [
   },
   {
     name: "leader", label: "Leader", sorts: true,
-    cell: (each) => (each.leader === null ? h("span", { class: "bad" }, "none") : `broker ${each.leader}`),
+    cell: (each) => (each.leader === null ? h("span", { class: "bad" }, "none") : h("a", { href: `/brokers/${each.leader}` }, `broker\u00a0${each.leader}`)),
   },
-  {
-    label: "Replicas on",
-    cell: (each) => each.replicas.map((id, at) => [
-      at ? ", " : "",
-      each.lagging.includes(id) ? h("span", { class: "warn", title: "behind, or out of service" }, `${id} (behind)`) : `${id}`,
-    ]),
-  },
+  { label: "Replicas on", cell: replicas },
   { name: "records", label: "Records", right: true, sorts: true, cell: (each) => amount(each.records) },
   { label: "Offsets", right: true, wide: true, cell: (each) => `${count(each.start_offset)} – ${count(each.end_offset)}` },
   { name: "size_bytes", label: "Size", right: true, wide: true, sorts: true, cell: (each) => bytes(each.size_bytes) },
-  { name: "rate", label: "Records/s", right: true, sorts: true, cell: (each) => (each.rate === null ? "–" : rate(each.rate)) },
+  { name: "rate", label: "Records/s", right: true, wide: true, sorts: true, cell: (each) => (each.rate === null ? "–" : rate(each.rate)) },
 ];
-
-function settings(rows) {
-  const columns = [
-    { label: "Setting", cell: (each) => h("code", {}, each.name) },
-    { label: "Value", cell: (each) => h(each.differs ? "strong" : "span", {}, said(each.name, each.value)) },
-    { label: "Default", wide: true, cell: (each) => h("span", { class: "muted" }, said(each.name, each.default)) },
-    { label: "What it does", wide: true, cell: (each) => h("span", { class: "muted" }, each.about) },
-  ];
-  const show = (some, label) => table({ columns, rows: some, key: (each) => each.name, label });
-  const own = rows.filter((each) => each.differs);
-  const others = rows.filter((each) => !each.differs);
-  return [
-    own.length ? show(own, "Settings that differ from their defaults") : h("p", { class: "muted" }, "All settings have their defaults."),
-    h("details", {}, h("summary", {}, `${others.length} settings with their defaults`), show(others, "Settings with their defaults")),
-  ];
-}
-
-/** A setting's value, with its unit. */
-function said(name, value) {
-  if (value === null) return "–";
-  if (typeof value === "number" && name.endsWith("_ms")) return value < 1000 ? `${value} ms` : `${count(value)} ms (${duration(value / 1000)})`;
-  if (typeof value === "number" && name.endsWith("_bytes")) return `${count(value)} (${bytes(value)})`;
-  return String(value);
-}

@@ -1,38 +1,43 @@
 // Topics: what is in them, how fast they grow, and who reads them how far behind.
 
+import { button, link } from "../controls.js";
 import { h } from "../dom.js";
-import { amount, bytes, count, duration, rate } from "../format.js";
+import { amount, bytes, count, counted, rate } from "../format.js";
 import { List } from "../table.js";
+import { createTopic } from "../topic_forms.js";
 
 export function open(view) {
   const list = new List(view, "name");
   list.refresh = view.live(async () => {
     const found = await view.get("topics", list.query);
     view.show(
-      h("header", {}, h("h1", {}, "Topics"), list.search("Search topics")),
+      h("header", {}, h("h1", {}, "Topics"), list.search("Search topics"), button("New topic…", () => createTopic(view), { class: "main" })),
       list.table(found, {
         columns: COLUMNS,
         key: (topic) => topic.name,
         label: "Topics",
         what: "topic",
-        empty: list.query.search ? "No topic has such a name." : "There are no topics yet: `raftlog topics create` makes one.",
+        empty: list.query.search ? "No topic has such a name." : "There are no topics yet.",
       }),
     );
   });
 }
 
-export const groupLink = (name) => `/group?${new URLSearchParams({ name })}`;
+export const groupLink = (name) => link("/group", { name });
+
+/** The page of a group that reads a topic, or of its queue. */
+export const readerLink = (topic, { group, is_queue }) => (is_queue ? link("/queue", { topic, group }) : groupLink(group));
+
+/** Leads to the dead letters of a queue that has some. */
+export const deadBadge = (topic, { group, dead }) =>
+  dead > 0 && h("a", { class: "badge bad", href: link("/dead-letters", { topic, group }) }, counted(dead, "dead letter"));
 
 /** How long records stay, in words. */
 export function retention(topic) {
-  const limits = [topic.retention_ms !== null && duration(topic.retention_ms / 1000), topic.retention_bytes !== null && bytes(topic.retention_bytes)];
-  const kept = limits.filter(Boolean).map(together).join(" or ");
+  const kept = topic.kept.join(" or ");
   if (topic.cleanup === "compact") return kept ? `compacted, ${kept}` : "compacted";
-  return kept || together("for ever");
+  return kept || "for\u00a0ever";
 }
-
-/** Keeps words on one line. */
-const together = (text) => text.replaceAll(" ", "\u00a0");
 
 const COLUMNS = [
   {
@@ -59,7 +64,12 @@ function readers(topic) {
   return h(
     "div",
     { class: "readers" },
-    topic.groups.map((reader) => h("a", { href: groupLink(reader.group), key: reader.group }, reader.group, " ", h("span", { class: "lag" }, amount(reader.lag), doubted(reader)))),
-    topic.more_groups > 0 && h("a", { href: `/groups?search=${topic.name}` }, `and ${count(topic.more_groups)} more`),
+    topic.groups.map((reader) => h(
+      "span",
+      { key: `${reader.is_queue} ${reader.group}` },
+      h("a", { href: readerLink(topic.name, reader) }, reader.group, " ", h("span", { class: "lag" }, reader.is_queue ? counted(reader.lag, "task") : amount(reader.lag), doubted(reader))),
+      deadBadge(topic.name, reader),
+    )),
+    topic.more_groups > 0 && h("a", { href: `/topics/${topic.name}` }, `and ${count(topic.more_groups)} more`),
   );
 }

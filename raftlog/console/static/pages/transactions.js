@@ -1,6 +1,7 @@
 // Transactions: what is open and since when. An open transaction holds up the readers of committed records.
 
-import { command, confirm, state } from "../controls.js";
+import { act } from "../action.js";
+import { button, state } from "../controls.js";
 import { h } from "../dom.js";
 import { count, counted, duration, time } from "../format.js";
 import { List, table } from "../table.js";
@@ -34,25 +35,14 @@ const columns = (view, refresh) => [
   { name: "start", label: "Open for", right: true, sorts: true, cell: (each) => since(each.start) },
   { name: "timeout_s", label: "Aborted after", right: true, wide: true, sorts: true, cell: (each) => duration(each.timeout_s) },
   { label: "Writes to", wide: true, cell: (each) => some([...each.partitions, ...each.groups.map((group) => `group ${group}`)]) },
-  { label: "", right: true, cell: (each) => each.is_open && abortButton(view, refresh, each.id, { id: each.id }, [[each.id]]) },
+  { label: "", right: true, cell: (each) => each.is_open && abortButton(view, refresh, each.id, { id: each.id }) },
 ];
 
 const some = (names) => names.slice(0, 4).join(", ") + (names.length > 4 ? ` and ${names.length - 4} more` : "") || "–";
 
-function abortButton(view, refresh, what, wish, shell) {
-  const ask = () =>
-    confirm(view, {
-      title: `Abort ${what}?`,
-      text: view.mayWrite
-        ? "Readers of committed records will not see what the transaction has written, and its producer gets TransactionAborted."
-        : ["This console only reads. `raftlog console --write` can abort it, or this command:", command("raftlog transactions abort", ...shell)],
-      does: view.mayWrite && "Abort the transaction",
-      act: async () => {
-        await view.post("transactions/abort", wish);
-        refresh();
-      },
-    });
-  return h("button", { type: "button", class: "small", onclick: ask }, "Abort…");
+function abortButton(view, refresh, what, wish) {
+  const ask = () => act(view, { action: "abort-transaction", title: `Abort ${what}?`, does: "Abort the transaction", wish: () => wish, done: refresh });
+  return button("Abort…", ask, { class: "small" });
 }
 
 // -- in one topic --------------------------------------------------------------------------------------------
@@ -70,7 +60,7 @@ function openTopic(view, topic) {
           { label: "From offset", right: true, wide: true, cell: (each) => count(each.first_offset) },
           { label: "Open for", right: true, cell: (each) => since(each.start) },
           { label: "Transactional id", cell: (each) => each.id ?? h("span", { class: "bad" }, "hangs: no coordinator knows it") },
-          { label: "", right: true, cell: (each) => abortButton(view, () => refresh(), each.id ?? `what hangs in ${topic}[${each.partition}]`, ...abortOf(topic, each)) },
+          { label: "", right: true, cell: (each) => abortButton(view, () => refresh(), each.id ?? `what hangs in ${topic}[${each.partition}]`, abortOf(topic, each)) },
         ],
         rows,
         key: (each) => `${each.partition} ${each.producer_id} ${each.epoch}`,
@@ -81,10 +71,4 @@ function openTopic(view, topic) {
   });
 }
 
-function abortOf(topic, { id, partition, producer_id, epoch }) {
-  if (id !== null) return [{ id }, [[id]]];
-  return [
-    { topic, partition, producer_id, epoch },
-    [[], [["--topic", topic], ["--partition", partition], ["--producer-id", producer_id], ["--epoch", epoch]]],
-  ];
-}
+const abortOf = (topic, { id, partition, producer_id, epoch }) => (id === null ? { topic, partition, producer_id, epoch } : { id });

@@ -1,0 +1,105 @@
+"""The page Access: users, permissions and quotas."""
+
+from __future__ import annotations
+
+from collections import Counter
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final
+
+from aiohttp import web
+
+from raftlog.client.admin.security import is_byte_rate
+from raftlog.console.listing import page_of
+from raftlog.console.site import SITE, answer
+from raftlog.security.acls import ANY_HOST, Acl, Pattern
+from raftlog.security.words import (
+    describe_acl,
+    describe_operation,
+    describe_principal,
+    describe_resource,
+)
+from raftlog.units import say_size
+
+if TYPE_CHECKING:
+    from raftlog.client.admin.security import QuotaDescription, SecurityDescription
+
+routes = web.RouteTableDef()
+
+KEPT_S: Final = 1.5
+_SORTS: Final = {
+    "users": ("name", "permissions"),
+    "permissions": ("user", "permission", "operation", "resource"),
+    "quotas": ("user", "client_id"),
+}
+
+
+@routes.get("/api/access/{kind:users|permissions|quotas}")
+async def access(request: web.Request) -> web.Response:
+    """One page of the users, permissions or quotas, and how many there are of each."""
+    site, kind = request.app[SITE], request.match_info["kind"]
+    found = await site.answers.get("security", KEPT_S, site.log.describe_security)
+    if kind == "users":
+        rows = _users(found)
+    elif kind == "permissions":
+        rows = [_permission(each) for each in sorted(found.acls)]
+    else:
+        rows = [_quota(each) for each in found.quotas]
+    sorts = {name: itemgetter(name) for name in _SORTS[kind]}
+    return answer(
+        page_of(request, rows, itemgetter("text"), sorts)
+        | {
+            "counts": {
+                "users": len(found.users),
+                "permissions": len(found.acls),
+                "quotas": len(found.quotas),
+            },
+            "login": found.settings.login,
+            "tls": found.settings.tls,
+            "super_users": [describe_principal(each) for each in found.settings.super_users],
+        }
+    )
+
+
+def _users(found: SecurityDescription) -> list[dict[str, Any]]:
+    named = Counter(acl.principal for acl in found.acls)
+    return [
+        {
+            "text": name,
+            "name": name,
+            "permissions": named[f"User:{name}"],
+            "is_super": f"User:{name}" in found.settings.super_users,
+            "is_me": found.me.principal == f"User:{name}",
+        }
+        for name in found.users
+    ]
+
+
+def _permission(acl: Acl) -> dict[str, Any]:
+    is_prefix = acl.pattern is Pattern.PREFIXED
+    kind, *name = describe_resource(acl.resource, "prefix" if is_prefix else acl.name)
+    return {
+        "text": describe_acl(acl),
+        "user": describe_principal(acl.principal),
+        "permission": acl.permission.name.lower(),
+        "operation": describe_operation(acl.operation),
+        "resource": kind,
+        "name": acl.name if name else None,
+        "is_prefix": is_prefix,
+        "host": None if acl.host == ANY_HOST else acl.host,
+    }
+
+
+def _quota(quota: QuotaDescription) -> dict[str, Any]:
+    return {
+        "text": f"{quota.user or ''} {quota.client_id or ''}",
+        "user": quota.user,
+        "client_id": quota.client_id,
+        "limits": {name: _said(name, value) for name, value in quota.limits.items()},
+    }
+
+
+def _said(name: str, limit: float) -> str:
+    """A limit as it can be typed again."""
+    if not limit.is_integer():
+        return str(limit)
+    return say_size(int(limit)) if is_byte_rate(name) else str(int(limit))

@@ -1,0 +1,63 @@
+"""Plans and runs actions. Nothing is run but the plan that the user has seen."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from aiohttp import web
+
+from raftlog.console.actions import access, queues, records, topics, transactions
+from raftlog.console.actions.action import Action
+from raftlog.console.site import PLANS, SITE, answer, told
+from raftlog.errors import ConfigError
+
+routes = web.RouteTableDef()
+
+ACTIONS: Final[dict[str, type[Action]]] = {
+    "create-topic": topics.CreateTopic,
+    "alter-topic": topics.AlterTopic,
+    "delete-topic": topics.DeleteTopic,
+    "send-record": records.SendRecord,
+    "send-again": records.SendAgain,
+    "retry-task": queues.RetryTask,
+    "remove-task": queues.RemoveTask,
+    "revive-letters": queues.ReviveLetters,
+    "remove-letters": queues.RemoveLetters,
+    "add-user": access.AddUser,
+    "set-password": access.SetPassword,
+    "remove-user": access.RemoveUser,
+    "add-permission": access.AddPermission,
+    "remove-permission": access.RemovePermission,
+    "set-quota": access.SetQuota,
+    "remove-quota": access.RemoveQuota,
+    "abort-transaction": transactions.AbortTransaction,
+}
+
+
+@routes.post(PLANS + "{action}")
+async def plan(request: web.Request) -> web.Response:
+    """What the action in the body would do. It is a POST because of its size, and changes nothing."""
+    found = await (await _action(request)).plan(request.app[SITE])
+    return answer({"plan": found, "seal": found.seal})
+
+
+@routes.post("/api/do/{action}")
+async def run(request: web.Request) -> web.Response:
+    """Run the action in the body. Parameters: ``seal``, of its plan, and what the user has ``typed``."""
+    site, action = request.app[SITE], await _action(request)
+    found = await action.plan(site)
+    if request.query.get("seal") != found.seal:
+        raise ConfigError("nothing was done, because it would not be what was shown: look at it again")
+    if found.asks and request.query.get("typed") != found.asks:
+        raise ConfigError(f"nothing was done: type {found.asks!r} to confirm it")
+    try:
+        return answer({"said": await action.run(site)})
+    finally:  # a part of it may be done, too
+        await site.changed()
+
+
+async def _action(request: web.Request) -> Action:
+    name = request.match_info["action"]
+    if name not in ACTIONS:
+        raise ConfigError(f"there is no action {name[:40]!r}")
+    return await told(request, ACTIONS[name])

@@ -1,0 +1,282 @@
+"""Changes users, permissions and quotas."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
+
+from raftlog.client.admin.security import find_consequences, is_byte_rate
+from raftlog.console.actions.action import Action, Plan, counted
+from raftlog.errors import ConfigError, UnknownUser, UserExists
+from raftlog.security.acls import ANY_HOST, ANY_NAME, Acl, Pattern, Permission, Resource
+from raftlog.security.quotas import changed_limits
+from raftlog.security.users import ANONYMOUS, ANYONE, TRUSTED
+from raftlog.security.words import (
+    describe_acl,
+    describe_operation,
+    describe_principal,
+    describe_resource,
+    parse_acls,
+    parse_user,
+)
+from raftlog.units import number_in
+
+if TYPE_CHECKING:
+    from raftlog.client.admin.security import SecurityDescription
+    from raftlog.console.commands import Option
+    from raftlog.console.site import Site
+
+# -- users ---------------------------------------------------------------------------------------------------
+
+
+class _WithPassword(Action, frozen=True):
+    user: str
+    password: str = ""
+    """No plan needs it. The command asks for it."""
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(user={self.user!r}, …)"
+
+    def _checked_password(self) -> str:
+        if not self.password:
+            raise ConfigError("the password is empty")
+        return self.password
+
+
+class AddUser(_WithPassword, frozen=True):
+    """``raftlog users add``"""
+
+    async def plan(self, site: Site) -> Plan:
+        parse_user(self.user)
+        found = await site.log.describe_security()
+        if self.user in found.users:
+            raise UserExists(f"there is a user {self.user!r} already")
+        says = "The command asks for the password."
+        if found.settings.login != "required":
+            says += " Others still get in without one, until logins are required."
+        return Plan(site.shell.command("raftlog users add", [self.user]), says)
+
+    async def run(self, site: Site) -> str:
+        await site.log.add_user(self.user, self._checked_password())
+        return f"User {self.user} can log in."
+
+
+class SetPassword(_WithPassword, frozen=True):
+    """``raftlog users passwd``"""
+
+    async def plan(self, site: Site) -> Plan:
+        found = await _with_user(site, self.user)
+        mine = ["this console logs in with the old password, so start it anew afterwards"]
+        command = site.shell.command("raftlog users passwd", [self.user])
+        return Plan(command, "The command asks for the password.", mine if _is_me(found, self.user) else [])
+
+    async def run(self, site: Site) -> str:
+        await site.log.set_password(self.user, self._checked_password())
+        return f"User {self.user} has a new password."
+
+
+class RemoveUser(Action, frozen=True):
+    """``raftlog users remove``"""
+
+    user: str
+
+    async def plan(self, site: Site) -> Plan:
+        found = await _with_user(site, self.user)
+        left = sum(acl.principal == f"User:{self.user}" for acl in found.acls)
+        says = "This user cannot log in with a password any more."
+        if left:
+            says += f" The name keeps its {counted(left, 'permission')}."
+        is_me = _is_me(found, self.user)
+        warnings = ["this is you: the console logs in as this user"] if is_me else []
+        command = site.shell.command("raftlog users remove", [self.user])
+        return Plan(command, says, warnings, destroys=True, asks=self.user if is_me else "")
+
+    async def run(self, site: Site) -> str:
+        await site.log.remove_user(self.user)
+        return f"User {self.user} is removed."
+
+
+async def _with_user(site: Site, user: str) -> SecurityDescription:
+    found = await site.log.describe_security()
+    if user not in found.users:
+        raise UnknownUser(f"there is no user {user!r}")
+    return found
+
+
+def _is_me(found: SecurityDescription, user: str) -> bool:
+    return found.me.principal == f"User:{user}"
+
+
+# -- permissions ---------------------------------------------------------------------------------------------
+
+
+class AddPermission(Action, frozen=True):
+    """``raftlog acls allow`` and ``deny``"""
+
+    permission: Literal["allow", "deny"]
+    user: str
+    operations: str
+    """With commas between them."""
+    resource: str
+    name: str = ""
+    prefix: bool = False
+    host: str = ""
+    """Empty: any."""
+
+    def _acls(self) -> tuple[Acl, ...]:
+        if not self.operations:
+            raise ConfigError("choose at least one of the operations")
+        words = self.user, self.operations, self.resource, self.name or None
+        host = self.host or ANY_HOST
+        return parse_acls(Permission[self.permission.upper()], *words, prefix=self.prefix, host=host)
+
+    async def plan(self, site: Site) -> Plan:
+        new, found = self._acls(), await site.log.describe_security()
+        doubts = _doubt_user(new[0].principal, found.users)
+        if new[0].resource is Resource.TOPIC and not self.prefix and new[0].name != ANY_NAME:
+            doubts += _doubt("topic", self.name, (await site.look()).topics)
+        command = site.shell.command(
+            "raftlog acls allow" if self.permission == "allow" else "raftlog acls deny",
+            [self.user, self.operations, self.resource, *([self.name] if self.name else [])],
+            [("--prefix", self.prefix), ("--from", self.host or None)],
+        )
+        consequences = find_consequences(found, acls=[*found.acls, *new])
+        return Plan(command, " ".join(doubts), consequences, destroys=bool(consequences))
+
+    async def run(self, site: Site) -> str:
+        change = site.log.allow if self.permission == "allow" else site.log.deny
+        words = self.user, self.operations, self.resource, self.name or None
+        await change(*words, prefix=self.prefix, host=self.host or ANY_HOST)
+        return f"Added {counted(len(self._acls()), 'permission')}."
+
+
+class RemovePermission(Action, frozen=True):
+    """``raftlog acls remove``"""
+
+    sentence: str
+    """As ``raftlog acls list`` prints it."""
+
+    def _find(self, found: SecurityDescription) -> Acl:
+        for acl in found.acls:
+            if describe_acl(acl) == self.sentence:
+                return acl
+        raise ConfigError(f"there is no permission {self.sentence!r}")
+
+    async def plan(self, site: Site) -> Plan:
+        found = await site.log.describe_security()
+        acl = self._find(found)
+        is_prefix = acl.pattern is Pattern.PREFIXED
+        resource = describe_resource(acl.resource, "prefix" if is_prefix else acl.name)
+        words = [
+            acl.permission.name.lower(),
+            acl.principal if acl.principal in (ANONYMOUS, TRUSTED) else describe_principal(acl.principal),
+            describe_operation(acl.operation),
+            *([resource[0], acl.name] if is_prefix else resource),
+        ]
+        # without --from, it would remove the same for every address
+        command = site.shell.command(
+            "raftlog acls remove", words, [("--prefix", is_prefix), ("--from", acl.host)]
+        )
+        consequences = find_consequences(found, acls=[each for each in found.acls if each != acl])
+        return Plan(command, warnings=consequences, destroys=True)
+
+    async def run(self, site: Site) -> str:
+        await site.log.remove_acls([self._find(await site.log.describe_security())])
+        return "The permission is removed."
+
+
+def _doubt_user(principal: str, users: Collection[str]) -> list[str]:
+    is_of_password = principal not in (ANYONE, ANONYMOUS) and "=" not in principal  # as in a certificate
+    return _doubt("user", principal.removeprefix("User:"), users) if is_of_password else []
+
+
+def _doubt(kind: str, name: str, known: Collection[str]) -> list[str]:
+    """Say so if there is none of that name: it may be mistyped."""
+    if name in known:
+        return []
+    close = difflib.get_close_matches(name, known, n=1)
+    return [f"There is no {kind} {name!r} yet{f'; there is {close[0]!r}' if close else ''}."]
+
+
+# -- quotas --------------------------------------------------------------------------------------------------
+
+
+class _OfQuota(Action, frozen=True):
+    user: str | None = None
+    """None: whoever it is. Empty: each user who has no limits of its own."""
+    client_id: str | None = None
+    """The same."""
+
+    def _whose(self) -> list[Option]:
+        if self.user is None and self.client_id is None:
+            raise ConfigError("whose limits? Choose a user, a client id, or both")
+        return [
+            ("--user", parse_user(self.user)) if self.user else ("--each-user", self.user == ""),
+            ("--client-id", self.client_id) if self.client_id else ("--each-client-id", self.client_id == ""),
+        ]
+
+    def _present(self, found: SecurityDescription) -> dict[str, float]:
+        mine = (each for each in found.quotas if (each.user, each.client_id) == (self.user, self.client_id))
+        return next((each.limits for each in mine), {})
+
+
+class SetQuota(_OfQuota, frozen=True):
+    """``raftlog quotas set``, and ``remove`` for the limits that are left empty"""
+
+    limits: dict[str, str] = msgspec.field(default_factory=dict)
+
+    def _numbers(self) -> dict[str, float | None]:
+        numbers = {name: _limit(name, text) if text.strip() else None for name, text in self.limits.items()}
+        changed_limits({}, numbers)
+        return numbers
+
+    async def plan(self, site: Site) -> Plan:
+        whose, numbers = self._whose(), self._numbers()
+        found = await site.log.describe_security()
+        given = [f"{name}={self.limits[name].strip()}" for name, each in numbers.items() if each is not None]
+        ended = [name for name, each in numbers.items() if each is None and name in self._present(found)]
+        commands = [
+            site.shell.command(fixed, words, whose)
+            for fixed, words in (("raftlog quotas set", given), ("raftlog quotas remove", ended))
+            if words
+        ]
+        if not commands:
+            raise ConfigError("give at least one of the limits")
+        doubts = _doubt_user(f"User:{self.user}", found.users) if self.user else []
+        return Plan(" && ".join(commands), " ".join(["The limits hold on each broker.", *doubts]))
+
+    async def run(self, site: Site) -> str:
+        await site.log.set_quota(self._numbers(), user=self.user, client_id=self.client_id)
+        return "The quota is set."
+
+
+class RemoveQuota(_OfQuota, frozen=True):
+    """``raftlog quotas remove``"""
+
+    async def _limits(self, site: Site) -> dict[str, float]:
+        present = self._present(await site.log.describe_security())
+        if not present:
+            raise ConfigError("there is no quota of this user and client_id")
+        return present
+
+    async def plan(self, site: Site) -> Plan:
+        command = site.shell.command("raftlog quotas remove", [], self._whose())
+        await self._limits(site)
+        return Plan(command, "All of its limits end.", destroys=True)
+
+    async def run(self, site: Site) -> str:
+        ended = dict.fromkeys(await self._limits(site))
+        await site.log.set_quota(ended, user=self.user, client_id=self.client_id)
+        return "The quota is removed."
+
+
+def _limit(name: str, text: str) -> float:
+    if is_byte_rate(name):
+        return float(number_in("bytes", text, name))
+    try:
+        return float(text)
+    except ValueError:
+        raise ConfigError(f"{name}={text!r} is no number") from None

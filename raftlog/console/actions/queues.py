@@ -1,0 +1,127 @@
+"""Retries and removes tasks and dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final, Literal
+
+from raftlog.client.admin.queues import WORKERS
+from raftlog.console.actions.action import Action, Plan, counted
+from raftlog.errors import ConfigError, UnknownTask
+
+if TYPE_CHECKING:
+    from raftlog.client.extension import LetterOutcome, TaskDetails
+    from raftlog.console.site import Site
+
+UNFINISHED: Final = ("waiting", "delayed", "running")
+
+
+class _OfTask(Action, frozen=True):
+    topic: str
+    task: str
+    group: str = WORKERS
+    source: str | None = None
+    """The topic of the dead letters; None: the usual one."""
+
+    async def _find(self, site: Site) -> TaskDetails:
+        return await site.log.describe_task(self.topic, self.task, self.group, source=self.source)
+
+    def _command(self, site: Site, fixed: str) -> str:
+        options = [("--group", None if self.group == WORKERS else self.group), ("--from", self.source)]
+        return site.shell.command(fixed, [self.topic, self.task], options)
+
+
+class RetryTask(_OfTask, frozen=True):
+    """``raftlog tasks retry``"""
+
+    async def plan(self, site: Site) -> Plan:
+        found = await self._find(site)
+        if found.state in UNFINISHED:
+            raise ConfigError(f"task {self.task!r} has not ended: it is {found.state}")
+        warnings = ["this task is done, and will be done a second time"] if found.state == "done" else []
+        says = "It becomes a new task, which is due at once and has all its attempts."
+        return Plan(self._command(site, "raftlog tasks retry"), says, warnings)
+
+    async def run(self, site: Site) -> str:
+        new = await site.log.retry_task(self.topic, self.task, self.group, source=self.source)
+        return f"Task {self.task} is put again, as {new}."
+
+
+class RemoveTask(_OfTask, frozen=True):
+    """``raftlog tasks remove``"""
+
+    async def plan(self, site: Site) -> Plan:
+        found = await self._find(site)
+        if found.state not in UNFINISHED and found.letter is None:
+            raise self._nothing()
+        says = "No worker gets this task any more." if found.letter is None else _GIVEN_UP
+        warnings = ["a worker has it now, and may have done a part of it"] if found.state == "running" else []
+        return Plan(self._command(site, "raftlog tasks remove"), says, warnings, destroys=True)
+
+    async def run(self, site: Site) -> str:
+        if not await site.log.remove_task(self.topic, self.task, self.group, source=self.source):
+            raise self._nothing()
+        return f"Task {self.task} is removed."
+
+    def _nothing(self) -> ConfigError:
+        return ConfigError(f"task {self.task!r} has ended and has no dead letter: there is nothing to remove")
+
+
+_GIVEN_UP: Final = "What is removed cannot be revived any more. Its record stays until retention removes it."
+
+
+class _OfLetters(Action, frozen=True):
+    topic: str
+    letter: str
+    """Its id, or "all"."""
+    source: str | None = None
+
+    @property
+    def chosen(self) -> Literal["all"] | list[str]:
+        return "all" if self.letter == "all" else [self.letter]
+
+    async def _command(self, site: Site, fixed: str) -> str:
+        """Raises UnknownTask if there is nothing to do."""
+        if self.chosen != "all":
+            await site.log.describe_dead_letter(self.topic, self.letter, source=self.source)
+            return site.shell.command(fixed, [self.topic, self.letter], [("--from", self.source)])
+        if not await site.log.dead_letters(self.topic, source=self.source, limit=1):
+            raise UnknownTask(f"queue {self.topic!r} has no dead letters")
+        return site.shell.command(fixed, [self.topic], [("--all", True), ("--from", self.source)])
+
+
+class ReviveLetters(_OfLetters, frozen=True):
+    """``raftlog dead-letters retry``"""
+
+    async def plan(self, site: Site) -> Plan:
+        who = "Each one" if self.chosen == "all" else "It"
+        says = f"{who} becomes a new task of {self.topic}, which is due at once and has all its attempts."
+        return Plan(await self._command(site, "raftlog dead-letters retry"), says)
+
+    async def run(self, site: Site) -> str:
+        return _said(
+            await site.log.retry_dead_letters(self.topic, self.chosen, source=self.source), "revived"
+        )
+
+
+class RemoveLetters(_OfLetters, frozen=True):
+    """``raftlog dead-letters remove``"""
+
+    async def plan(self, site: Site) -> Plan:
+        command = await self._command(site, "raftlog dead-letters remove")
+        return Plan(command, _GIVEN_UP, destroys=True, asks=self.topic if self.chosen == "all" else "")
+
+    async def run(self, site: Site) -> str:
+        return _said(
+            await site.log.remove_dead_letters(self.topic, self.chosen, source=self.source), "removed"
+        )
+
+
+def _said(outcomes: Sequence[LetterOutcome], done: str) -> str:
+    """Raises UnknownTask unless it was done with all."""
+    refused = [each for each in outcomes if each.refusal is not None]
+    count = len(outcomes) - len(refused)
+    said = f"{counted(count, 'dead letter')} {'is' if count == 1 else 'are'} {done}"
+    if refused:
+        raise UnknownTask(f"{said}, and {len(refused)} not; {refused[0].letter}: {refused[0].refusal}")
+    return f"{said}."

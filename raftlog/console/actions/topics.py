@@ -1,0 +1,171 @@
+"""Creates, changes and deletes topics."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from raftlog.config import TopicConfig
+from raftlog.console.actions.action import Action, Plan, counted
+from raftlog.console.listing import parse_number
+from raftlog.errors import ConfigError, RaftlogError, TopicExists, UnknownTopic
+from raftlog.names import validate_topic_name
+from raftlog.units import say_setting
+
+if TYPE_CHECKING:
+    from raftlog.client.admin.descriptions import TopicDescription
+    from raftlog.console.commands import Option
+    from raftlog.console.site import Site
+
+
+class _Shape(Action, frozen=True):
+    """What a topic should be like. What is empty has its default, or stays as it is."""
+
+    topic: str
+    partitions: str = ""
+    replicas: str = ""
+    settings: dict[str, str] = msgspec.field(default_factory=dict)
+    """An empty value stands for the default."""
+
+    @property
+    def count(self) -> int | None:
+        return parse_number(self.partitions, "partitions", 1, 2**31 - 1) if self.partitions.strip() else None
+
+    @property
+    def factor(self) -> int | str | None:
+        if self.replicas.strip() in ("", "auto"):
+            return self.replicas.strip() or None
+        return parse_number(self.replicas, "replicas", 1, 2**15 - 1)
+
+    @property
+    def given(self) -> dict[str, str]:
+        return {name: value.strip() for name, value in self.settings.items() if value.strip()}
+
+    def options(self) -> list[Option]:
+        """As ``raftlog topics create`` and ``alter`` take them."""
+        return [
+            ("--partitions", self.count),
+            ("--replication-factor", self.factor),
+            *(("--config", f"{name}={value}") for name, value in self.given.items()),
+        ]
+
+
+class CreateTopic(_Shape, frozen=True):
+    """``raftlog topics create``"""
+
+    async def plan(self, site: Site) -> Plan:
+        validate_topic_name(self.topic)
+        TopicConfig.model_validate(self.given)
+        if self.topic in (await site.look()).topics:
+            with contextlib.suppress(UnknownTopic):  # it was deleted since
+                await site.log.describe_topic(self.topic)
+                raise TopicExists(f"there is a topic {self.topic!r} already")
+        return Plan(site.shell.command("raftlog topics create", [self.topic], self.options()))
+
+    async def run(self, site: Site) -> str:
+        await site.log.create_topic(self.topic, self.count or 1, self.factor or "auto", self.given)
+        return f"Topic {self.topic} is ready."
+
+
+class AlterTopic(_Shape, frozen=True):
+    """``raftlog topics alter``"""
+
+    async def plan(self, site: Site) -> Plan:
+        if not (self.settings or self.count or self.factor):
+            raise ConfigError("nothing is changed yet")
+        found = await site.log.describe_topic(self.topic)
+        there = len(found.partitions)
+        if self.count is not None and self.count < there:
+            raise ConfigError(f"topic {self.topic!r} has {there} partitions, and cannot have fewer")
+        grows = self.count is not None and self.count > there
+        losses = list(self._losses(found))
+        warnings = [*losses, *([_KEYS_MOVE] if grows else [])]
+        if isinstance(self.factor, int) and any(self.factor < len(one.replicas) for one in found.partitions):
+            warnings.append("with fewer replicas, the topic may survive the loss of fewer brokers")
+        options = [
+            *self.options(),
+            *(("--reset", name) for name in self.settings if name not in self.given),
+            ("--allow-key-reorder", grows),
+        ]
+        return Plan(
+            site.shell.command("raftlog topics alter", [self.topic], options),
+            warnings=warnings,
+            destroys=bool(losses),
+            asks=self.topic if losses else "",
+            subject=found.topic_id,
+        )
+
+    def _losses(self, found: TopicDescription) -> Iterator[str]:
+        """Which records the new settings would remove, and the present ones keep."""
+        own = {name: value for name, value in found.config.items() if name in TopicConfig.model_fields}
+        changed = TopicConfig.names_of(self.settings)
+        kept = {name: value for name, value in own.items() if name not in changed}
+        new = TopicConfig.model_validate(self.given).model_dump(exclude_unset=True)
+        before, after = TopicConfig.model_validate(own), TopicConfig.model_validate(kept | new)
+        for name, text in _REMOVED.items():
+            if _limit(after, name) < _limit(before, name):
+                yield text.format(say_setting(name, getattr(after, name)))
+        if after.is_compacted and not before.is_compacted:
+            yield "compaction removes all records of a key but the newest, for good"
+
+    async def run(self, site: Site) -> str:
+        log, done = site.log, []
+        try:
+            if self.settings:
+                await log.alter_topic(self.topic, dict.fromkeys(self.settings) | self.given)
+                done.append("has its new settings")
+            if self.count is not None:
+                more = self.count - len((await log.describe_topic(self.topic)).partitions)
+                if more:
+                    await log.add_partitions(self.topic, more, allow_key_reorder=True)
+                done.append(f"has {counted(self.count, 'partition')}")
+            if self.factor is not None:
+                await log.set_replication(self.topic, self.factor)
+                done.append("gets its replicas in the background")
+        except RaftlogError as error:
+            if not done:
+                raise
+            raise type(error)(f"topic {self.topic} {' and '.join(done)}, but: {error.message}") from error
+        return f"Topic {self.topic} {', and '.join(done)}."
+
+
+_KEYS_MOVE = (
+    "most keys belong to other partitions afterwards, so their new records are not ordered with the old "
+    "ones; and a topic never has fewer partitions again"
+)
+_REMOVED = {
+    "retention_ms": "records that are older than {} are removed for good",
+    "retention_bytes": "the oldest records of a partition that has more than {} are removed for good",
+}
+
+
+def _limit(config: TopicConfig, name: str) -> float:
+    limit: int | None = getattr(config, name)
+    return limit if limit is not None and config.has_retention else math.inf
+
+
+class DeleteTopic(Action, frozen=True):
+    """``raftlog topics delete``"""
+
+    topic: str
+
+    async def plan(self, site: Site) -> Plan:
+        found, seen = await site.log.describe_topic(self.topic), await site.look()
+        says = (
+            f"This deletes the topic with its {counted(sum(p.records for p in found.partitions), 'record')}."
+        )
+        readers = [each.group for each in seen.readers.get(self.topic, [])]
+        readers += [each.group for each in seen.queues_by_topic.get(self.topic, [])]
+        if readers:
+            more = f" and {len(readers) - 3} more" if len(readers) > 3 else ""
+            says += f" It is read by {', '.join(readers[:3])}{more}."
+        command = site.shell.command("raftlog topics delete", [self.topic])
+        return Plan(command, says, destroys=True, asks=self.topic, subject=found.topic_id)
+
+    async def run(self, site: Site) -> str:
+        await site.log.delete_topic(self.topic)
+        return f"Topic {self.topic} is deleted."

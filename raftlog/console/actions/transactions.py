@@ -1,0 +1,48 @@
+"""Aborts transactions."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+from msgspec import Meta
+
+from raftlog.console.actions.action import Action, Plan
+from raftlog.console.listing import parse_number
+from raftlog.names import validate_topic_name
+
+if TYPE_CHECKING:
+    from raftlog.console.site import Site
+
+EPOCH_MAX: Final = 2**15 - 1
+
+
+class AbortTransaction(Action, frozen=True):
+    """``raftlog transactions abort``: that of a transactional id, or one that hangs in a partition."""
+
+    id: str | None = None
+    topic: str = ""
+    partition: Annotated[int, Meta(ge=0, le=2**31 - 1)] = 0
+    producer_id: str = ""
+    epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)] = 0
+
+    async def plan(self, site: Site) -> Plan:
+        says = "Readers of committed records will not see what the transaction has written."
+        if self.id is not None:
+            await site.log.describe_transaction(self.id)
+            command = site.shell.command("raftlog transactions abort", [self.id])
+            return Plan(command, f"{says} Its producer gets TransactionAborted.", destroys=True)
+        options = [
+            ("--topic", validate_topic_name(self.topic)),
+            ("--partition", self.partition),
+            ("--producer-id", parse_number(self.producer_id, "producer_id")),
+            ("--epoch", self.epoch),
+        ]
+        return Plan(site.shell.command("raftlog transactions abort", [], options), says, destroys=True)
+
+    async def run(self, site: Site) -> str:
+        if self.id is not None:
+            await site.log.abort_transaction(self.id)
+        else:
+            producer_id = parse_number(self.producer_id, "producer_id")
+            await site.log.abort_hanging_transaction(self.topic, self.partition, producer_id, self.epoch)
+        return "The transaction is aborted."

@@ -1,0 +1,59 @@
+"""The page Archive: what the loss of all disks would cost now. It shows what the brokers say, and does not
+open the store, for which this machine may have no credentials."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from aiohttp import web
+
+from raftlog.client.admin.health import archive_problems, knows_cut, unsaved_s
+from raftlog.console.site import SITE, answer
+from raftlog.errors import ConnectionLost
+from raftlog.telemetry.visible import shown_address
+
+routes = web.RouteTableDef()
+
+KEPT_S: Final = 1.5
+
+
+@routes.get("/api/archive")
+async def archive(request: web.Request) -> web.Response:
+    """The state of the archive; ``url`` is None if there is none."""
+    site = request.app[SITE]
+    seen = await site.look()
+    cluster = seen.cluster
+    urls = [each.archive for each in cluster.brokers]
+    urls += [
+        (each.settings or {}).get("archive", "") for each in cluster.brokers
+    ]  # until they have opened it
+    url = next(filter(None, urls), None)
+    if url is None and unsaved_s(cluster) is None:
+        if all(each.state == "lost" for each in cluster.brokers):
+            raise ConnectionLost("no broker says whether there is an archive")
+        # brokers tell of the archive and of users only those who may describe the cluster
+        await site.answers.get("security", KEPT_S, site.log.describe_security)
+        return answer({"url": None})
+    return answer(
+        {
+            "url": shown_address(url or ""),
+            "unsaved_s": unsaved_s(cluster),
+            "is_exact": knows_cut(cluster),
+            "history": site.sampler.unsaved.points(),
+            "left_out": max(each.left_out for each in cluster.brokers),
+            "waiting_topics": sum(each.config.get("flush") == "archive" for each in seen.topics.values()),
+            "problems": list(archive_problems(cluster)),
+            "brokers": [
+                {
+                    "id": each.id,
+                    "state": each.state,
+                    "fault": each.archive_fault,
+                    "unremoved": each.archive_unremoved,
+                    "taken_by": each.archive_taken_by,
+                    "missing": each.archive_missing,
+                    "rewritten": each.archive_rewritten,
+                }
+                for each in cluster.brokers
+            ],
+        }
+    )

@@ -1,0 +1,66 @@
+// The dead letters of one queue: the tasks that have failed for good.
+
+import { act } from "../action.js";
+import { button, command } from "../controls.js";
+import { h } from "../dom.js";
+import { count, duration } from "../format.js";
+import { timeOf } from "../record.js";
+import { table } from "../table.js";
+import { isWhole, LIST_MS, pager, preview, showDetails } from "../task.js";
+import { queueHead } from "./queue.js";
+
+export function open(view) {
+  const { topic, group = "workers" } = view.query;
+  view.title(`Dead letters of ${topic}`);
+  const change = (action, verb) => (letter) => () => act(view, {
+    action,
+    title: letter === "all" ? `${verb} all dead letters of ${topic}?` : `${verb} dead letter ${letter}?`,
+    does: letter === "all" ? `${verb} all` : verb,
+    wish: () => ({ topic, letter, source: view.query.source }),
+    done: refresh,
+  });
+  const [revive, remove] = [change("revive-letters", "Revive"), change("remove-letters", "Remove")];
+  const show = (id) => {
+    const { source } = view.query;
+    showDetails(view, {
+      path: "dead-letter", query: { topic, id, source }, title: `Dead letter ${id}`, facts,
+      shows: command("raftlog dead-letters show", [topic, id], source ? [["--from", source]] : []),
+      actions: () => [["Remove…", remove(id)], ["Revive…", revive(id)]],
+    });
+  };
+  const why = (letter) => h("span", { class: "line bad", title: letter.reason }, letter.reason ?? "no reason is given");
+  const small = (verb, open, { id }) => button(`${verb}…`, open(id), { class: "small", "aria-label": `${verb} dead letter ${id}` });
+  const columns = [
+    { label: "Letter", cell: (letter) => [button(letter.id, () => show(letter.id), { class: "link id" }), h("div", { class: "narrow" }, why(letter), preview(letter.value))] },
+    { label: "Why it has failed", wide: true, cell: why },
+    { label: "Value", wide: true, cell: (letter) => preview(letter.value) },
+    { label: "Attempts", right: true, wide: true, cell: (letter) => (letter.attempts === null ? "–" : count(letter.attempts)) },
+    { label: "Age", right: true, wide: true, cell: (letter) => h("span", { title: timeOf(letter.timestamp_ms) }, duration((Date.now() - letter.timestamp_ms) / 1000)) },
+    { label: "", right: true, cell: (letter) => h("span", { class: "buttons" }, small("Revive", revive, letter), small("Remove", remove, letter)) },
+  ];
+  const from = () => h("label", { class: "source" }, "In the topic ", h("input", {
+    own: true, value: view.query.source ?? "", placeholder: `${topic}.dead`, autocapitalize: "off", spellcheck: "false",
+    onchange: (event) => {
+      view.setQuery({ source: event.target.value.trim(), after: null });
+      refresh();
+    },
+  }));
+  const refresh = view.live(async () => {
+    const { source, after } = view.query;
+    const [queue, found] = await Promise.all([view.get("queue", { topic, group, rows: 1 }), view.get("dead-letters", { topic, source, after })]);
+    const disabled = !found.rows.length && !after;
+    view.show(
+      queueHead(queue.summary, "/dead-letters", isWhole(view, found) ? { letters: found.rows.length } : source ? { letters: null } : {}),
+      h("div", { class: "tools" }, from(), button("Remove all…", remove("all"), { disabled }), button("Revive all…", revive("all"), { class: "main", disabled })),
+      table({ columns, rows: found.rows, key: (letter) => letter.id, label: "Dead letters", empty: after ? "There are no more dead letters." : "There are no dead letters." }),
+      pager(view, found, refresh),
+    );
+  }, LIST_MS);
+}
+
+const facts = (letter) => [
+  ["Task", letter.task],
+  ["Group", letter.group],
+  ["Put at", timeOf(letter.timestamp_ms)],
+  ["Attempts", letter.attempts],
+];

@@ -1,0 +1,71 @@
+// The tasks of one queue: those that have not ended, and any one by its id.
+
+import { act } from "../action.js";
+import { button, command, state } from "../controls.js";
+import { h } from "../dom.js";
+import { count, duration } from "../format.js";
+import { timeOf } from "../record.js";
+import { table } from "../table.js";
+import { isWhole, LIST_MS, pager, preview, showDetails } from "../task.js";
+import { queueHead } from "./queue.js";
+
+const UNFINISHED = ["waiting", "running", "delayed"];
+
+export function open(view) {
+  const { topic, group = "workers" } = view.query;
+  view.title(`Tasks of ${topic}`);
+  const change = (action, title, does, task) => () =>
+    act(view, { action, title: `${title} task ${task}?`, does, wish: () => ({ topic, group, task }), done: refresh });
+  const remove = (id) => change("remove-task", "Remove", "Remove the task", id);
+  const show = (id) => showDetails(view, {
+    path: "task", query: { topic, group, id }, title: `Task ${id}`, facts,
+    shows: command("raftlog tasks show", [topic, id], group === "workers" ? [] : [["--group", group]]),
+    actions: (task) => [
+      (UNFINISHED.includes(task.state) || task.letter) && ["Remove…", remove(id)],
+      task.letter && ["Revive…", change("retry-task", "Revive", "Revive the task", id)],
+      !UNFINISHED.includes(task.state) && task.state !== "failed" && ["Put it again…", change("retry-task", "Repeat", "Put it again", id)],
+    ].filter(Boolean),
+  });
+  const columns = [
+    { label: "Task", cell: (task) => [button(task.id, () => show(task.id), { class: "link" }), h("div", { class: "narrow" }, state(task.state), preview(task.value))] },
+    { label: "State", wide: true, cell: (task) => [state(task.state), h("span", { class: "muted" }, doing(task))] },
+    { label: "Failed before", right: true, wide: true, cell: (task) => count(task.failed) },
+    { label: "Age", right: true, wide: true, cell: (task) => h("span", { title: timeOf(task.timestamp_ms) }, duration((Date.now() - task.timestamp_ms) / 1000)) },
+    { label: "Value", wide: true, cell: (task) => preview(task.value) },
+    { label: "", right: true, cell: (task) => button("Remove…", remove(task.id), { class: "small", "aria-label": `Remove task ${task.id}` }) },
+  ];
+  const only = (name) => button(name || "all", () => {
+    view.setQuery({ state: name, after: null });
+    refresh();
+  }, { "aria-pressed": `${name === (view.query.state ?? "")}` });
+  const finder = () => h("input", {
+    type: "search", own: true, placeholder: "Any task by its id  /", "aria-label": "Any task by its id", "aria-keyshortcuts": "/",
+    onkeydown: (event) => event.key === "Enter" && event.target.value.trim() && show(event.target.value.trim()),
+  });
+  const refresh = view.live(async () => {
+    const { state: chosen, after } = view.query;
+    const [queue, found] = await Promise.all([view.get("queue", { topic, group, rows: 1 }), view.get("tasks", { topic, group, state: chosen, after })]);
+    view.show(
+      queueHead(queue.summary, "/tasks", isWhole(view, found) && !chosen ? { tasks: found.rows.length } : {}),
+      h("div", { class: "tools" }, h("span", { class: "choice", role: "group", "aria-label": "Which tasks" }, ["", ...UNFINISHED].map(only)), finder()),
+      table({ columns, rows: found.rows, key: (task) => task.id, label: "Tasks", empty: after ? "There are no more tasks." : chosen ? `No task is ${chosen}.` : "All tasks have ended." }),
+      pager(view, found, refresh),
+    );
+  }, LIST_MS);
+}
+
+const progress = (task) => (task.progress === null ? null : `${Math.round(task.progress * 100)}% ${task.note ?? ""}`.trim());
+
+function doing(task) {
+  if (task.due_ms !== null) return ` for ${duration((task.due_ms - Date.now()) / 1000)}`;
+  return task.progress === null ? "" : ` ${progress(task)}`;
+}
+
+const facts = (task) => [
+  ["State", state(task.state)],
+  ["Put at", task.timestamp_ms === null ? "unknown: its record was removed" : timeOf(task.timestamp_ms)],
+  ["Due at", task.due_ms && timeOf(task.due_ms)],
+  ["Failed attempts", task.failed],
+  ["Progress", progress(task)],
+  ["Dead letter", task.letter],
+];

@@ -1,0 +1,98 @@
+"""The pages Tasks and Dead letters: those of one queue, one by one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+import msgspec
+from aiohttp import web
+
+from raftlog.client.admin.queues import WORKERS
+from raftlog.console.listing import ROWS
+from raftlog.console.record_rows import WHOLE_BYTES, data_of
+from raftlog.console.site import SITE, answer
+from raftlog.errors import RequestTimeout
+
+if TYPE_CHECKING:
+    from raftlog.client.extension import DeadLetter, TaskDetails, Unfinished
+
+routes = web.RouteTableDef()
+
+LINE_BYTES: Final = 400
+"""A list has so much of each key and value."""
+TIMEOUT_S: Final = 30.0
+T = TypeVar("T")
+
+
+@routes.get("/api/tasks")
+async def tasks(request: web.Request) -> web.Response:
+    """The tasks that have not ended, or those of one ``state``, from ``after`` a task on."""
+    query = request.query
+    found = request.app[SITE].log.tasks(
+        query.get("topic", ""),
+        query.get("group", WORKERS),
+        state=cast("Unfinished | None", query.get("state")),
+        limit=ROWS + 1,
+        after=query.get("after"),
+    )
+    return _page(await _in_time(found))
+
+
+@routes.get("/api/task")
+async def task(request: web.Request) -> web.Response:
+    """The task of an ``id``, also one that has ended."""
+    query = request.query
+    found = request.app[SITE].log.describe_task(
+        query.get("topic", ""), query.get("id", ""), query.get("group", WORKERS), source=query.get("source")
+    )
+    return answer(_whole(await _in_time(found)))
+
+
+@routes.get("/api/dead-letters")
+async def dead_letters(request: web.Request) -> web.Response:
+    """The dead letters of a queue, from ``after`` a letter on."""
+    query = request.query
+    found = request.app[SITE].log.dead_letters(
+        query.get("topic", ""), source=query.get("source"), limit=ROWS + 1, after=query.get("after")
+    )
+    return _page(await _in_time(found))
+
+
+@routes.get("/api/dead-letter")
+async def dead_letter(request: web.Request) -> web.Response:
+    """The dead letter of an ``id``."""
+    query = request.query
+    found = request.app[SITE].log.describe_dead_letter(
+        query.get("topic", ""), query.get("id", ""), source=query.get("source")
+    )
+    return answer(_whole(await _in_time(found)))
+
+
+async def _in_time(looking: Awaitable[T]) -> T:
+    """To find few tasks among millions takes long, and would go on when the page is closed."""
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            return await looking
+    except TimeoutError as error:
+        raise RequestTimeout(
+            f"the search takes more than {TIMEOUT_S:g}s; the command line has no such limit"
+        ) from error
+
+
+def _page(found: Sequence[TaskDetails | DeadLetter]) -> web.Response:
+    rows = [_fields(each, LINE_BYTES) | {"headers": []} for each in found[:ROWS]]
+    return answer({"rows": rows, "has_more": len(found) > ROWS})
+
+
+def _whole(found: TaskDetails | DeadLetter) -> dict[str, Any]:
+    headers = [(name, data_of(value, WHOLE_BYTES)) for name, value in found.headers]
+    return _fields(found, WHOLE_BYTES) | {"headers": headers}
+
+
+def _fields(found: TaskDetails | DeadLetter, size_max: int) -> dict[str, Any]:
+    fields = msgspec.structs.asdict(found)
+    return {
+        name: data_of(each, size_max) if isinstance(each, bytes) else each for name, each in fields.items()
+    }

@@ -1,0 +1,246 @@
+"""Actions in a real browser: by keyboard alone, and on a phone."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+pytest.importorskip("selenium", reason="no Selenium: pip install selenium")
+
+from selenium.webdriver.common.keys import Keys
+
+import raftlog
+from raftlog.console.server import Console
+from raftlog.errors import ConfigError
+from raftlog.security.words import OPERATIONS, describe_acl, parse_operations, parse_resource
+from raftlog.testing import LocalCluster
+from raftlog.units import about_size, about_span
+from tests.console.browser.pages import Pages
+from tests.console.console_kit import bury
+
+pytestmark = pytest.mark.slow
+
+MARKUP = '<img src=x onerror="document.title=1"><b>bold</b>'
+SIDEWAYS = """
+const wide = (element) => element.scrollWidth - element.clientWidth;
+return Math.max(...[document.documentElement, ...document.querySelectorAll("dialog, .table, nav")].map(wide));
+"""
+"""By how many pixels something has to be scrolled sideways."""
+BODIES = """
+const ask = window.fetch;
+window.bodies = [];
+window.fetch = (address, options) => (window.bodies.push([address, options.body]), ask(address, options));
+"""
+
+
+@pytest.fixture(scope="module")
+def console(cluster: LocalCluster) -> Iterator[Console]:
+    """A console that may change things."""
+    with raftlog.console(cluster.log, write=True) as console:
+        yield console
+
+
+@pytest.fixture
+def pages(pages: Pages) -> Iterator[Pages]:
+    """The plans of what is half typed are refused, which a browser reports."""
+    yield pages
+    assert [each for each in pages.errors() if "/api/plan/" not in each["message"]] == []
+
+
+def test_a_topic_is_made_changed_and_deleted(cluster: LocalCluster, pages: Pages, console: Console) -> None:
+    pages.open(console, "/topics", "All is well")
+    pages.press("New topic…")
+    pages.find("dialog")
+    pages.type("orders", Keys.TAB, "3", Keys.TAB, Keys.TAB, "7x")
+    pages.wait_for("is no span of time", "dialog")
+    pages.type(Keys.BACKSPACE, "d")
+    pages.wait_for("raftlog topics create orders --partitions 3 --config retention_ms=7d", "dialog")
+    assert "orders" not in cluster.log.topics()
+    pages.type(Keys.ENTER)
+    pages.wait_for("3 × 1", ".facts")
+    assert "7d" in pages.text(".facts")
+    assert cluster.log.describe_topic("orders").config == {"retention_ms": 7 * 86_400_000}
+
+    pages.press("Change…")
+    pages.wait_for("nothing is changed yet", "dialog")
+    pages.type(Keys.TAB, Keys.TAB, "2h", Keys.ENTER)
+    pages.wait_for("records that are older than 2h are removed for good", "dialog")
+    assert cluster.log.describe_topic("orders").config == {"retention_ms": 7 * 86_400_000}
+    pages.tab_to("Type orders to confirm")
+    pages.type("orders", Keys.ENTER)
+    pages.wait_for("2h", ".facts")
+    assert pages.focused() == "Change…"
+
+    pages.press("Delete…")
+    pages.wait_for("raftlog topics delete orders", "dialog")
+    pages.type("order", Keys.ENTER, Keys.ESCAPE)
+    pages.until(lambda: not pages.texts("dialog"))
+    assert "orders" in cluster.log.topics()
+    pages.press("Delete…")
+    pages.wait_for("to confirm", "dialog")
+    pages.type("orders", Keys.ENTER)
+    pages.wait_for("Topic orders is deleted", "#told")
+    pages.wait_for("Topics", "h1")
+    assert "orders" not in cluster.log.topics()
+
+
+def test_a_record_is_sent_sent_again_and_edited(
+    cluster: LocalCluster, pages: Pages, console: Console
+) -> None:
+    cluster.log.create_topic("notes")
+    pages.open(console, "/records?topic=notes", "There are no records")
+    pages.press("Send a record…")
+    pages.type("one", Keys.ENTER, "two", Keys.TAB, "hex:00ff", Keys.TAB, Keys.TAB, "h=hex:0d")
+    pages.wait_for("AP8=", "dialog .command")
+    pages.wait_for('"\\r"', "dialog .command")
+    pages.press("Send")
+    pages.wait_for("one two", ".records")
+    pages.tab_to("one two")
+    pages.type(Keys.ENTER)
+    pages.press("Send again…")
+    pages.wait_for("raftlog consume --json notes -p 0:0 | ", "dialog")
+    pages.type(Keys.ENTER, Keys.ENTER)  # the second one sends no second copy
+    pages.wait_for("at offset 1", "#told")
+    pages.type(Keys.ESCAPE)
+    pages.press("Edit a copy…")
+    pages.type(Keys.END, "!")
+    pages.wait_for("!", "dialog .command")
+    pages.press("Send")
+    pages.wait_for("3 records", ".found")
+    with cluster.log.consumer("notes") as consumer:
+        found = list(consumer.records(until="end"))
+    assert [each.value.replace(b"!", b"") for each in found] == [b"one\ntwo"] * 3
+    assert {(each.key, each.headers) for each in found} == {(b"\x00\xff", (("h", b"\r"),))}
+
+
+def test_dead_letters_are_read_revived_and_removed(
+    cluster: LocalCluster, pages: Pages, console: Console
+) -> None:
+    log = cluster.log
+    log.create_topic("videos")
+    bury(log, "videos", [MARKUP.encode(), b"b", b"c"], MARKUP)
+    pages.open(console, "/topics?search=videos", "3 dead letters")
+    pages.wait_for("3 dead letters", "tbody")
+    assert "no group" not in pages.text("tbody tr")
+    pages.press("3 dead letters")
+    pages.wait_for("Dead letters 3", ".tabs")
+    pages.press("0:0")
+    pages.wait_for(f"ValueError: {MARKUP}", "dialog .failure")
+    assert MARKUP in pages.text("dialog .value")
+    assert not pages.driver.find_elements("css selector", "main img, main b, dialog img, dialog b")
+    pages.press("Revive…")
+    pages.wait_for("raftlog dead-letters retry videos 0:0", "dialog")
+    pages.press("Revive")
+    pages.wait_for("Dead letters 2", ".tabs")
+    assert (len(pages.texts("tbody tr")), pages.texts(".tabs .number")) == (2, ["1", "2"])
+    pages.press("Remove all…")
+    pages.wait_for("to confirm", "dialog")
+    pages.type("videos", Keys.ENTER)
+    pages.wait_for("There are no dead letters", "main")
+
+    (task,) = log.tasks("videos")
+    pages.press("Tasks 1")
+    pages.wait_for(task.id, "tbody")
+    pages.type("/", task.id, Keys.ENTER)
+    pages.wait_for(MARKUP, "dialog .value")
+    pages.press("Remove…")
+    pages.wait_for(f"raftlog tasks remove videos {task.id}", "dialog")
+    assert pages.focused() == "Cancel", "a second Enter destroys nothing"
+    pages.press("Remove the task")
+    pages.wait_for("All tasks have ended", "main")
+
+
+def test_a_user_gets_a_permission_and_a_quota(cluster: LocalCluster, pages: Pages, console: Console) -> None:
+    pages.open(console, "/", "Brokers")
+    pages.type("gu")
+    pages.wait_for("Nobody has a password yet")
+    pages.driver.execute_script(BODIES)
+    pages.press("New user…")
+    pages.type(MARKUP, Keys.TAB, "secret", Keys.TAB, "secrets", Keys.ENTER)
+    pages.wait_for("The two passwords differ", "dialog")
+    assert "secret" not in pages.text()
+    pages.type(Keys.BACKSPACE, Keys.ENTER)
+    pages.wait_for(MARKUP, "tbody")
+    asked = pages.driver.execute_script("return window.bodies")
+    assert [path.partition("?")[0] for path, body in asked if "secret" in f"{path} {body}"] == [
+        "/api/do/add-user"
+    ]
+
+    pages.press("Permissions 0")
+    pages.press("New permission…")
+    pages.type(MARKUP, Keys.TAB, Keys.TAB, Keys.TAB, "t", Keys.TAB, "ord", Keys.TAB, " ", Keys.TAB, " ")
+    pages.wait_for("read,write topic ord --prefix", "dialog")
+    assert "this is the first ACL" in pages.text(".warnings")
+    pages.press("Add the permission")
+    pages.wait_for("topics that begin with ord", "tbody")
+
+    pages.press("Quotas 0")
+    pages.press("New quota…")
+    pages.type(MARKUP, Keys.TAB, Keys.TAB, "1GiB", Keys.ENTER)
+    pages.wait_for("1GiB/s", "tbody")
+    assert not pages.driver.find_elements("css selector", "main img, main b")
+    found = cluster.log.describe_security()
+    assert (found.users, found.quotas[0].limits) == ([MARKUP], {"producer_byte_rate": 2**30})
+    assert [describe_acl(each).split()[-4] for each in sorted(found.acls)] == ["read", "write"]
+
+
+def test_a_console_that_only_reads_shows_the_command(cluster: LocalCluster, pages: Pages) -> None:
+    cluster.log.create_topic("safe")
+    with raftlog.console(cluster.log) as console:
+        pages.open(console, "/topics/safe", "Settings")
+        pages.press("Delete…")
+        pages.wait_for("raftlog topics delete safe", "dialog")
+        assert "--write" in pages.text("dialog")
+        assert "Delete the topic" not in pages.text("dialog")
+        pages.driver.get("about:blank")
+
+
+def test_a_phone_has_room_for_each_page_and_dialog(
+    cluster: LocalCluster, pages: Pages, console: Console
+) -> None:
+    name = "a-topic-with-a-name-that-is-longer-than-a-phone-is-wide"
+    cluster.log.create_topic(name)
+    bury(cluster.log, name, [b"x" * 300], "y" * 300)
+    with cluster.log.queue(name) as queue:
+        queue.put(b"z" * 300)
+    with pages.as_phone():
+        for path, shows, opens, then in (
+            ("/topics", name, "New topic…", "More settings"),
+            (f"/topics/{name}", "Settings", "Delete…", "to confirm"),
+            (f"/records?topic={name}", "2 records", "Send a record…", "tombstone"),
+            (f"/dead-letters?topic={name}", "0:0", "0:0", "Headers"),
+            (f"/tasks?topic={name}", "waiting", "Remove…", "raftlog tasks remove"),
+            ("/access?of=permissions", "Quotas", "New permission…", "Operations"),
+            ("/access?of=quotas", "Users", "New quota…", "Time of a broker"),
+            ("/queues", name, "", ""),
+            ("/", "Brokers", "", ""),
+            ("/brokers/0", "Settings", "", ""),
+        ):
+            pages.open(console, path, shows)
+            pages.wait_for(shows, "main")
+            assert pages.driver.execute_script(SIDEWAYS) <= 0, path
+            if opens:
+                pages.find("main button", opens).click()
+                pages.wait_for(then, "dialog")
+                assert pages.driver.execute_script(SIDEWAYS) <= 0, opens
+
+
+def test_the_pages_have_the_words_of_the_library(pages: Pages, console: Console) -> None:
+    pages.open(console, "/", "Brokers")
+    sizes, spans = [10, 999, 1000, 1_234_567, 9_960_000, 999_600, 2**40], [0, 1, 59, 60, 100, 9_000, 604_800]
+    script = """const [sizes, spans, done] = arguments;
+        const { bytes, duration } = await import("/static/format.js");
+        const { OPERATIONS } = await import("/static/access_forms.js");
+        done([sizes.map(bytes), spans.map(duration), OPERATIONS]);"""
+    said_sizes, said_spans, offered = pages.driver.execute_async_script(script, sizes, spans)
+    assert (said_sizes, said_spans) == ([*map(about_size, sizes)], [*map(about_span, spans)])
+
+    def applies(operation: str, resource: str) -> bool:
+        try:
+            return bool(parse_operations(operation, parse_resource(resource, "kafka-cluster")[0]))
+        except ConfigError:
+            return False
+
+    for resource, operations in offered.items():
+        assert set(operations) == {each for each in OPERATIONS if applies(each, resource)}

@@ -1,0 +1,371 @@
+"""Each action does what its command does in a shell, and nothing but what was shown."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from waiting import PATIENCE_S, until
+
+import raftlog
+from raftlog import Log
+from raftlog.client.extension import Bootstrap
+from raftlog.console.acting import ACTIONS
+from raftlog.console.actions.access import AddUser
+from raftlog.console.commands import Shell
+from raftlog.errors import AuthenticationFailed
+from raftlog.security.credentials import Credentials
+from raftlog.security.words import describe_acl
+from raftlog.testing import LocalCluster
+from tests.console.console_kit import Browser, bury
+
+ROOT_PASSWORD, NEW_PASSWORD = "of the root", "it's $new"
+ODD = '-it\'s $(id) `id` \\ "so" | & ä'
+"""A name that a shell, or the parser of options, would take for something else."""
+
+Case = Callable[[LocalCluster], tuple[str, dict[str, Any], Callable[[], Any]]]
+"""Prepares a cluster, and returns an action, its fields, and what looks at its effect."""
+CASES: dict[str, Case] = {}
+
+
+def case(prepare: Case) -> Case:
+    CASES[prepare.__name__] = prepare
+    return prepare
+
+
+def shape(log: Log, topic: str) -> Any:
+    if topic not in log.topics():
+        return None
+    found = log.describe_topic(topic)
+    return len(found.partitions), len(found.partitions[0].replicas), found.config
+
+
+def records(log: Log, topic: str, with_times: bool = False) -> Any:
+    with log.consumer(topic) as consumer:
+        found = list(consumer.records(until="end"))
+    return sorted(
+        (each.partition, each.offset, each.key, each.value, each.headers, with_times and each.timestamp_ms)
+        for each in found
+    )
+
+
+@case
+def create_topic(cluster):
+    settings = {"retention_ms": "7d", "retention_bytes": " 1GiB", "cleanup_policy": "compact,delete"}
+    wish = {"topic": "-new", "partitions": "3", "replicas": "1", "settings": settings}
+    return "create-topic", wish, lambda: shape(cluster.log, "-new")
+
+
+@case
+def alter_topic(cluster):
+    cluster.log.create_topic("altered", config={"retention_bytes": "1GB", "segment_ms": "1d"})
+    wish = {"topic": "altered", "partitions": "2", "settings": {"retention_ms": "2h", "retention_bytes": ""}}
+    return "alter-topic", wish | {"replicas": "auto"}, lambda: shape(cluster.log, "altered")
+
+
+@case
+def delete_topic(cluster):
+    cluster.log.create_topic("deleted")
+    return "delete-topic", {"topic": "deleted"}, lambda: shape(cluster.log, "deleted")
+
+
+def sending(topic: str, **wish: Any) -> None:
+    def prepare(cluster):
+        cluster.log.create_topic(topic, partitions=3)
+        return "send-record", {"topic": topic, **wish}, lambda: records(cluster.log, topic)
+
+    CASES[f"send_{topic}"] = prepare
+
+
+sending("line", key=ODD, value=ODD + "%s", headers=f"{ODD}=a=b\nempty=")
+sending("lines", value='{\n\t"a": "\x1b\u202e\x9b"\r\n}', partition="2")
+sending("bytes", key="hex:00ff", value="hex:80", headers="raw=hex:0a")
+sending("tombstone", key="k", tombstone=True)
+
+
+def sending_again(topic: str, to: str) -> None:
+    def prepare(cluster):
+        for name in {topic, to}:
+            cluster.log.create_topic(name, partitions=5)
+        with cluster.log.producer() as producer:
+            for value in (b"before", b"\xff\n", b"after"):
+                producer.send(topic, value, b"k", [("h", None), ("h", b"\0")], 4, 1_700_000_000_000)
+        wish = {"topic": topic, "partition": "4", "offset": "1", "to": to}
+        return "send-again", wish, lambda: records(cluster.log, to, with_times=True)
+
+    CASES[f"send_again_{to}"] = prepare
+
+
+sending_again("-same", "-same")
+sending_again("one", "another")
+
+
+def of_queue(name: str, action: str, fields: Callable[[list[str], str], dict[str, str]]) -> None:
+    def prepare(cluster):
+        log = cluster.log
+        log.create_topic(name)
+        failed = bury(log, name, [b"a", b"b"])
+        with log.queue(name) as queue:
+            waiting = queue.put(b"c")
+
+        def look():
+            return [each.value for each in log.tasks(name)], [each.value for each in log.dead_letters(name)]
+
+        return action, {"topic": name, **fields(failed, waiting)}, look
+
+    CASES[name] = prepare
+
+
+of_queue("retry_task", "retry-task", lambda failed, _: {"task": failed[1]})
+of_queue("remove_task", "remove-task", lambda _, waiting: {"task": waiting})
+of_queue("revive_one", "revive-letters", lambda *_: {"letter": "0:0", "source": "revive_one.dead"})
+of_queue("revive_all", "revive-letters", lambda *_: {"letter": "all"})
+of_queue("remove_one", "remove-letters", lambda *_: {"letter": "0:0"})
+of_queue("remove_all", "remove-letters", lambda *_: {"letter": "all"})
+
+
+def logs_in(cluster: LocalCluster, user: str) -> bool:
+    try:
+        with raftlog.connect(servers=cluster.servers, user=user, password=NEW_PASSWORD):
+            return True
+    except AuthenticationFailed:
+        return False
+
+
+@case
+def add_user(cluster):
+    return "add-user", {"user": ODD, "password": NEW_PASSWORD}, lambda: logs_in(cluster, ODD)
+
+
+@case
+def set_password(cluster):
+    cluster.log.add_user("ann", "old")
+    return "set-password", {"user": "ann", "password": NEW_PASSWORD}, lambda: logs_in(cluster, "ann")
+
+
+@case
+def remove_user(cluster):
+    cluster.log.add_user("bob", NEW_PASSWORD)
+    return "remove-user", {"user": "bob"}, lambda: logs_in(cluster, "bob")
+
+
+def acls(log: Log) -> list[str]:
+    return sorted(map(describe_acl, log.describe_security().acls))
+
+
+@case
+def add_permission(cluster):
+    wish = {"permission": "deny", "user": "eve", "operations": "read,describe", "resource": "group"}
+    return "add-permission", wish | {"name": ODD, "prefix": True, "host": "::1"}, lambda: acls(cluster.log)
+
+
+@case
+def remove_permission_but_not_that_of_another_address(cluster):
+    for host in ("*", "10.0.0.7"):
+        cluster.log.allow("User:ANONYMOUS", "read", "topics", host=host)
+    return "remove-permission", {"sentence": "allow ANONYMOUS read topics"}, lambda: acls(cluster.log)
+
+
+def quotas(log: Log) -> Any:
+    return sorted(map(repr, log.describe_security().quotas))
+
+
+@case
+def set_quota(cluster):
+    cluster.log.set_quota({"consumer_byte_rate": 5}, user="", client_id=ODD)
+    limits = {"producer_byte_rate": "1MiB", "consumer_byte_rate": "", "request_percentage": "12.5"}
+    return "set-quota", {"user": "", "client_id": ODD, "limits": limits}, lambda: quotas(cluster.log)
+
+
+@case
+def remove_quota(cluster):
+    cluster.log.set_quota({"consumer_byte_rate": 5, "producer_byte_rate": 7}, user="ann")
+    return "remove-quota", {"user": "ann"}, lambda: quotas(cluster.log)
+
+
+@case
+def abort_transaction(cluster):
+    cluster.log.create_topic("open")
+    transaction = cluster.log.producer(transactional_id=ODD).transaction().begin()
+    transaction.send("open", b"x").result(PATIENCE_S)
+    return (
+        "abort-transaction",
+        {"id": ODD},
+        lambda: transaction and cluster.log.describe_transaction(ODD).state == "ongoing",
+    )
+
+
+@contextmanager
+def served(write: bool) -> Iterator[tuple[LocalCluster, Browser]]:
+    """A cluster, and the console of a user from outside."""
+    with (
+        LocalCluster(users={"root": ROOT_PASSWORD}, super_users=["root"]) as cluster,
+        raftlog.connect(servers=cluster.servers, user="root", password=ROOT_PASSWORD) as log,
+        raftlog.console(log, write=write) as console,
+    ):
+        yield cluster, Browser(console)
+
+
+@pytest.fixture(scope="module")
+def twins() -> Iterator[tuple[tuple[LocalCluster, Browser], tuple[LocalCluster, Browser]]]:
+    """One is changed by its console, and the other by the commands that a console which only reads shows."""
+    with served(write=True) as one, served(write=False) as other:
+        yield one, other
+
+
+def run_in_bash(command: str) -> None:
+    """Answer its questions with yes."""
+    environment = os.environ | {
+        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "LC_ALL": "C.UTF-8",
+        "RAFTLOG_PASSWORD": ROOT_PASSWORD,
+        "RAFTLOG_NEW_PASSWORD": NEW_PASSWORD,
+    }
+    done = subprocess.run(
+        ["bash", "-o", "pipefail", "-c", command],
+        input=b"y\n",
+        env=environment,
+        capture_output=True,
+        timeout=PATIENCE_S,
+        check=False,
+    )
+    assert done.returncode == 0, (command, done.stderr.decode())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CASES)
+def test_the_shown_command_has_the_same_effect(twins, name: str) -> None:
+    (one, writer), (other, reader) = twins
+    action, wish, look = CASES[name](one)
+    before = look()
+    said = writer.act(action, **wish)
+    assert look() != before
+
+    action, wish, look_at_other = CASES[name](other)
+    plan = reader.plan(action, **wish)
+    assert reader.do(action, wish, plan["seal"], plan["asks"])[0] == 403
+    assert look_at_other() == before
+    run_in_bash(plan["command"])
+    assert look_at_other() == look()
+    assert not any(each in f"{plan} {said}" for each in (ROOT_PASSWORD, NEW_PASSWORD))
+
+
+def test_no_action_is_left_out() -> None:
+    source = Path(__file__).read_text().partition("@contextmanager")[0]
+    assert [name for name in ACTIONS if f'"{name}"' not in source] == []
+
+
+@pytest.mark.parametrize(
+    ("name", "credentials", "variables"),
+    [
+        ("default", None, ""),
+        ("payments", None, "RAFTLOG_CLUSTER=payments "),
+        ("default", Credentials("ann", "secret", server_name="raftlog"), "RAFTLOG_USER=ann "),
+        ("a:1", Credentials("a b", "secret"), "RAFTLOG_SERVERS='a:1,[::1]:2' RAFTLOG_USER='a b' "),
+        ("a:1", Credentials(token="secret"), "RAFTLOG_SERVERS='a:1,[::1]:2' "),
+    ],
+)
+def test_commands_name_the_cluster_and_the_user(name, credentials, variables) -> None:
+    bootstrap = Bootstrap(name, "", b"secret", (("a", 1), ("::1", 2)), credentials=credentials)
+    assert Shell(bootstrap).command("raftlog status") == f"{variables}raftlog status"
+
+
+def test_a_password_is_in_no_repr() -> None:
+    assert "secret" not in repr(AddUser("ann", "secret"))
+
+
+def test_a_topic_is_deleted_only_by_its_name_and_as_it_was_shown(cluster, writer: Browser) -> None:
+    log, wish = cluster.log, {"topic": "precious"}
+    log.create_topic("precious")
+    plan = writer.plan("delete-topic", **wish)
+    assert (plan["destroys"], plan["asks"]) == (True, "precious")
+    assert writer.do("delete-topic", wish, plan["seal"], "Precious")[0] == 400
+    assert writer.do("delete-topic", wish, "", "precious")[0] == 400
+    log.delete_topic("precious")
+    log.create_topic("precious")
+    status, answer = writer.do("delete-topic", wish, plan["seal"], "precious")
+    assert (status, "would not be what was shown" in answer["message"]) == (400, True)
+    assert "precious" in log.topics()
+    writer.act("delete-topic", **wish)
+    assert writer.get("topics?search=precious")["rows"] == [], "the next page shows it at once"
+
+
+@pytest.mark.parametrize(
+    ("settings", "destroys"),
+    [
+        ({"retention_ms": "6d"}, True),
+        ({"retention_bytes": "1TB"}, True),
+        ({"cleanup_policy": "compact"}, True),
+        ({"retention_ms": "8d"}, False),
+        ({"retention_ms": ""}, False),
+        ({"max_message_bytes": "1MB"}, False),
+    ],
+    ids=str,
+)
+def test_settings_that_remove_records_are_confirmed(cluster, browser: Browser, settings, destroys) -> None:
+    cluster.log.create_topic("kept", config={"retention_ms": "7d"}, exist_ok=True)
+    plan = browser.plan("alter-topic", topic="kept", settings=settings)
+    assert (plan["destroys"], bool(plan["warnings"]), bool(plan["asks"])) == (destroys,) * 3
+
+
+def test_a_change_that_fails_half_way_says_what_was_done(cluster, writer: Browser) -> None:
+    cluster.log.create_topic("half")
+    wish = {"topic": "half", "replicas": "3", "settings": {"segment_ms": "1d"}}
+    status, answer = writer.do("alter-topic", wish, writer.plan("alter-topic", **wish)["seal"])
+    assert (status, "has its new settings, but" in answer["message"]) == (409, True)
+
+
+def test_mistakes_in_a_record_are_named_before_it_is_sent(cluster, browser: Browser) -> None:
+    cluster.log.create_topic("table", config={"cleanup_policy": "compact"})
+    assert "needs a key" in browser.ask("/api/plan/send-record", "POST", {"topic": "table"})[2]["message"]
+    assert browser.plan("send-record", topic="table", key="k", tombstone=True)["destroys"]
+    assert browser.plan("send-record", topic="table", key="k", value='{"a": 1}')["warnings"] == []
+    assert "JSON" in browser.plan("send-record", topic="table", key="k", value="{a: 1}")["warnings"][0]
+    status, _, answer = browser.ask("/api/plan/send-record", "POST", {"topic": "table", "value": "x" * 2**20})
+    assert (status, "up to 1MiB" in answer["message"]) == (400, True)
+
+
+def test_what_consumers_do_not_get_is_not_sent_again(cluster, browser: Browser) -> None:
+    cluster.log.create_topic("aborted")
+    wish = {"topic": "aborted", "partition": "0", "offset": "0", "to": "aborted"}
+    with cluster.log.producer(transactional_id="aborted") as producer:
+        transaction = producer.transaction().begin()
+        transaction.send("aborted", b"x").result(PATIENCE_S)
+        assert browser.ask("/api/plan/send-again", "POST", wish)[0] == 400
+        transaction.abort()
+    until("it has ended", lambda: not cluster.log.open_transactions("aborted"))
+    assert browser.ask("/api/plan/send-again", "POST", wish)[0] == 400
+
+
+def test_the_first_permission_and_mistyped_names_are_pointed_out(cluster, browser: Browser) -> None:
+    cluster.log.create_topic("orders")
+    until("it is seen", lambda: browser.get("topics?search=orders")["rows"])
+    wish = {"permission": "allow", "user": "ann", "operations": "read", "resource": "topic", "name": "odrers"}
+    plan = browser.plan("add-permission", **wish)
+    assert "this is the first ACL" in plan["warnings"][0]
+    assert plan["says"] == "There is no user 'ann' yet. There is no topic 'odrers' yet; there is 'orders'."
+
+
+@pytest.mark.parametrize("path", ["/api/plan/create-topic", "/api/do/create-topic"])
+def test_other_sites_can_neither_plan_nor_act(cluster, writer: Browser, path: str) -> None:
+    wish = {"topic": "intruded"}
+    path += f"?seal={writer.plan('create-topic', **wish)['seal']}"
+    assert writer.ask(path, "POST", wish, Authorization="")[0] == 401
+    assert writer.ask(path, "POST", wish, Origin="https://example.org")[0] == 403
+    assert writer.ask(path, "POST", wish, Host="example.org")[0] == 403
+    assert writer.ask(path)[0] == 405
+    assert "intruded" not in cluster.log.topics()
+
+
+def test_a_path_that_only_begins_like_a_plan_does_not_write(cluster, browser: Browser) -> None:
+    wish = {"topic": "intruded"}
+    seal = browser.plan("create-topic", **wish)["seal"]
+    for path in ("/api/plan/../do/create-topic", "/api/plan/..%2Fdo%2Fcreate-topic"):
+        assert 400 <= browser.ask(f"{path}?seal={seal}", "POST", wish)[0] < 500
+    assert "intruded" not in cluster.log.topics()
