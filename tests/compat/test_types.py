@@ -1,0 +1,61 @@
+"""A user's program passes the strict modes of mypy and pyright, which find its mistakes."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import raftlog
+
+PROGRAM = Path(__file__).parent / "programs" / "typed.py"
+OLD = PROGRAM.with_name("for_0_1_0.py")
+WRONG = {
+    (PROGRAM.name, number)
+    for number, line in enumerate(PROGRAM.read_text().splitlines(), 1)
+    if line.endswith("  # wrong")
+}
+
+pytestmark = pytest.mark.slow
+
+
+def check(folder: Path, *command: str) -> str:
+    """What a checker says of the program. It finds raftlog as an installed package, so by ``py.typed``."""
+    (folder / "packages").mkdir()
+    (folder / "packages" / "raftlog").symlink_to(Path(raftlog.__file__).parent)
+    (folder / "user").mkdir()
+    for each in (PROGRAM, OLD):
+        shutil.copy(each, folder / "user")
+    (folder / "user" / "pyrightconfig.json").write_text('{"typeCheckingMode": "strict"}')
+    offline = {"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # it would ask for newer releases
+    done = subprocess.run(
+        [sys.executable, "-m", *command, PROGRAM.name, OLD.name],
+        cwd=folder / "user",
+        env=os.environ | offline | {"PYTHONPATH": str(folder / "packages")},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 1, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_mypy(tmp_path: Path) -> None:
+    said = check(tmp_path, "mypy", "--strict", "--warn-unreachable", "--output=json")
+    found = [json.loads(line) for line in said.splitlines() if line]
+    assert {(each["file"], each["line"]) for each in found if each["severity"] == "error"} == WRONG, said
+
+
+def test_pyright(tmp_path: Path) -> None:
+    said = check(tmp_path, "pyright", "--outputjson", "--pythonpath", sys.executable)
+    found = [
+        ((Path(each["file"]).name, each["range"]["start"]["line"] + 1), each["message"])
+        for each in json.loads(said)["generalDiagnostics"]
+    ]
+    assert [each for each in found if each[0] not in WRONG] == []
+    assert {place for place, _ in found} == WRONG
