@@ -1,0 +1,83 @@
+"""With this folder in PYTHONPATH, every process of Python lacks what macOS lacks, and has F_FULLFSYNC.
+
+The names are leases, and those for files, processes and connections that typeshed has for Linux and not for
+macOS. WITHOUT_LINUX names a file, in which each full sync leaves a dot.
+"""
+
+import errno
+import fcntl
+import importlib
+import os
+import re
+import resource
+import select
+import selectors
+import socket
+import sys
+
+LACKING = {
+    os: r"fdatasync|posix_fa\w+|POSIX_FADV_\w+|memfd_create|MFD_\w+|RWF_\w+|O_(DIRECT|NOATIME|PATH|TMPFILE)"
+    r"|sched_\w+(affinity|param|scheduler)|copy_file_range|splice|eventfd\w*|pidfd_open|pipe2|\w+xattr",
+    fcntl: r"F_[GS]ETLEASE|F_[GS]ETPIPE_SZ|F_NOTIFY",
+    resource: r"prlimit|RUSAGE_THREAD",
+    select: r"epoll|EPOLL\w+|POLLRDHUP",
+    socket: r"TCP_(INFO|KEEPIDLE|CORK|QUICKACK|USER_TIMEOUT)|MSG_MORE|SO_PEERCRED",
+}
+F_FULLFSYNC = 51
+OPEN_MAX = 10_240
+_fcntl, _fsync, _getrlimit, _setrlimit = fcntl.fcntl, os.fsync, resource.getrlimit, resource.setrlimit
+_dots = os.open(os.environ["WITHOUT_LINUX"], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+
+
+def is_for_ray():
+    """Whether Ray is nearer to this call than raftlog. Ray knows that it is on Linux."""
+    frame = sys._getframe()
+    while frame is not None:
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package in ("ray", "psutil", "raftlog"):
+            return package != "raftlog"
+        frame = frame.f_back
+    return True
+
+
+def refuse(event, arguments):
+    """No /proc, /sys and /dev/shm, and none of the functions that only Linux's C library has."""
+    opens = event in ("open", "os.scandir", "os.listdir")
+    if opens and str(arguments[0]).startswith(("/proc", "/sys/", "/dev/shm")) and not is_for_ray():
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
+    if event == "ctypes.dlsym" and arguments[1] in ("mallopt", "prctl", "sync_file_range", "fallocate"):
+        raise AttributeError(arguments[1])
+
+
+def control(fd, command, *arguments):
+    if command != F_FULLFSYNC:
+        return _fcntl(fd, command, *arguments)
+    _fsync(fd)
+    return os.write(_dots, b".")
+
+
+def get_limit(kind):
+    soft, hard = _getrlimit(kind)
+    return soft, sys.maxsize if kind == resource.RLIMIT_NOFILE else hard
+
+
+def set_limit(kind, limits):
+    """The hard limit of open files is infinite, and the soft one may not be."""
+    if kind == resource.RLIMIT_NOFILE:
+        if limits[0] > OPEN_MAX:
+            raise ValueError("current limit exceeds maximum limit")
+        hard = _getrlimit(kind)[1]
+        limits = min(limits[0], hard), hard
+    _setrlimit(kind, limits)
+
+
+for module, names in LACKING.items():
+    for name in filter(re.compile(names).fullmatch, dir(module)):
+        delattr(module, name)
+        if name in getattr(module, "__all__", ()):
+            module.__all__.remove(name)
+importlib.reload(selectors)  # it has chosen epoll
+fcntl.F_FULLFSYNC, fcntl.fcntl = F_FULLFSYNC, control
+resource.getrlimit, resource.setrlimit = get_limit, set_limit
+set_limit(resource.RLIMIT_NOFILE, (256, sys.maxsize))
+sys.addaudithook(refuse)
