@@ -56,7 +56,7 @@ def test_all_can_be_used_as_before(release: str, today: dict[str, Any]) -> None:
     [
         (("api", "raftlog.Queue.put"), "raftlog.Queue.put is gone"),
         (("api", "raftlog.serve.Backlog"), "raftlog.serve.Backlog is gone"),
-        (("api", "returned Problem"), "returned Problem is gone"),
+        (("api", "returned TaskDescription.failed"), "returned TaskDescription.failed is gone"),
         (("api", "raftlog.start", "arguments", 2), "raftlog.start(data_dir): was"),
         (("api", "raftlog.config.QueueConfig", "settings", "retries"), "retries is gone"),
         (("commands", "raftlog status"), "raftlog status is gone"),
@@ -109,6 +109,7 @@ for name, each in travellers().items():
 
 def broken(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     """All that went with one surface, and does not with the other."""
+    new = new | {"api": also_as_returned(new["api"])}
     found = [f"{name} is gone" for part in new for name in old.get(part, {}) if name not in new[part]]
     found += broken_names(old["api"], new["api"]) + broken_commands(old["commands"], new["commands"])
     for name, was in old.get("metrics", {}).items():
@@ -117,6 +118,11 @@ def broken(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
         if was["kind"] != now["kind"]:
             found.append(f"{name} was a {was['kind']}")
     return found
+
+
+def also_as_returned(names: dict[str, Any]) -> dict[str, Any]:
+    """A class that was only returned may have become a name in ``raftlog``."""
+    return {name.replace("raftlog.", RETURNED, 1): each for name, each in names.items()} | names
 
 
 def broken_names(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
@@ -159,13 +165,14 @@ def broken_arguments(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
 
 def broken_settings(name: str, was: dict[str, Any], now: dict[str, Any]) -> list[str]:
     """Settings that are gone, have another default or do not take what they took."""
-    found = []
-    for setting, each in was.get("settings", {}).items():
+    if "settings" not in was:
+        return []
+    cls, found = also_as_returned(by_name())[name], []
+    for setting, each in was["settings"].items():
         if setting not in now["settings"]:
             found.append(f"{setting} is gone")
         elif now["settings"][setting]["default"] != each["default"]:
             found.append(f"{setting} has another default")
-        cls = by_name()[name]
         found += [
             f"{setting}={value!r} is refused" for value in each["takes"] if not takes(cls, setting, value)
         ]
