@@ -84,10 +84,10 @@ def api() -> Iterator[tuple[str, Any]]:
             givers = [each, *(inspect.getattr_static(each, one, None) for one in members)]
         else:
             givers = [each]
-        for cls in (cls for giver in givers for cls in returned_by(giver)):
-            if cls not in seen and cls.__name__ not in OPAQUE:
+        for word, cls in (found for giver in givers for found in returned_by(giver)):
+            if cls not in seen and word not in OPAQUE:
                 seen.add(cls)
-                named.append((RETURNED + "aio." * ("aio" in cls.__module__) + cls.__name__, cls))
+                named.append((RETURNED + "aio." * ("aio" in cls.__module__) + word, cls))
 
 
 @cache
@@ -96,8 +96,8 @@ def by_name() -> dict[str, Any]:
     return dict(api())
 
 
-def returned_by(giver: Any) -> Iterator[type]:
-    """Classes of ours in the annotation of a function's result, or in those of a class's fields."""
+def returned_by(giver: Any) -> Iterator[tuple[str, type]]:
+    """Classes of ours in the annotation of a function's result, or of a class's fields, as named there."""
     giver = giver.fget if isinstance(giver, property) else giver
     if inspect.isclass(giver):
         texts = [text for name, text in inspect.get_annotations(giver).items() if name[0] != "_"]
@@ -110,7 +110,7 @@ def returned_by(giver: Any) -> Iterator[type]:
         source, name = imports_of(giver.__module__).get(word, (giver.__module__, word))
         found = getattr(importlib.import_module(source), name, None) if source.startswith("raftlog") else None
         if inspect.isclass(found) and found.__module__.startswith("raftlog"):
-            yield found
+            yield word, found
 
 
 @cache
