@@ -17,6 +17,7 @@ from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.io_thread import io_thread
 from raftlog.client.log import Log
 from raftlog.data.archive_spans import find_archived
+from raftlog.errors import RaftlogError
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
 from tests.archive.s3_servers import free_port
 from tests.data.archive_kit import read_archive
@@ -150,6 +151,36 @@ def test_it_loses_nothing_and_is_in_the_archive(before: Path, tmp_path: Path) ->
     assert len(acknowledged) > 100
     assert set(acknowledged) <= set(values)
     assert values == sorted(set(values), key=lambda value: int(value.partition("-")[2]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("before", [BEFORE["0.1.0"]], indirect=True)
+def test_the_archive_of_that_release_is_read_and_continued(before: Path, tmp_path: Path) -> None:
+    cluster, archive = Upgraded(tmp_path / "data", before), (tmp_path / "archive").as_uri()
+    sent: list[bytes] = []
+
+    def archived() -> list[bytes]:
+        with suppress(RaftlogError):  # there is no cut yet, or none with the topic
+            spans = io_thread().call(find_archived(archive, "upgraded", ["t"], "earliest", "latest"))
+            return read_archive(spans)["value"].to_pylist()
+        return []
+
+    try:
+        with Log(cluster.bootstrap) as log:
+            for code in (before, ROOT):
+                for broker_id in range(BROKERS):
+                    cluster.start(broker_id, code, archive)
+                until("all brokers run", lambda: len(log.describe_cluster().brokers) == BROKERS)
+                log.create_topic("t", partitions=1, replication_factor=BROKERS, exist_ok=True)
+                until("all replicas are there", lambda: is_level(log))
+                log.upgrade()
+                with log.producer() as producer:
+                    for _ in range(100):
+                        sent.append(b"%d" % len(sent))
+                        producer.send("t", sent[-1])
+                until("all is in the archive", lambda: archived() == sent)
+    finally:
+        cluster.kill()
 
 
 @pytest.mark.slow
