@@ -142,7 +142,7 @@ class ActionDialog {
       this.failure = error.message;
       this.plan();
     } finally {
-      dispatchEvent(new Event("acted"));
+      dispatchEvent(new Event("renewed"));
     }
   }
 }

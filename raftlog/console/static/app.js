@@ -118,7 +118,8 @@ function showHealth() {
   update(element, h("strong", {}, title), h("span", {}, counted(problems.length, "problem")), problemList(problems));
 }
 
-addEventListener("acted", lookAtHealth);
+// So that this line and the page below it are of the same sample.
+addEventListener("renewed", lookAtHealth);
 
 // -- keys ----------------------------------------------------------------------------------------------------
 

@@ -79,6 +79,7 @@ export class View {
         try {
           await pull();
           this.fail(null);
+          dispatchEvent(new Event("renewed"));
         } catch (error) {
           if (error.name !== "AbortError") this.fail(error);
         }
