@@ -111,7 +111,7 @@ def traffic(log: Log) -> Iterator[None]:
     for each in threads:
         each.start()
     try:
-        with log.producer(transactional_id="nightly-import") as producer:
+        with log.producer(transactional_id="nightly-import", transaction_timeout_ms="15m") as producer:
             transaction = producer.transaction().begin()
             transaction.send("payments", b"half of it")
             until("the groups are as far behind as they should be", are_behind)
