@@ -443,7 +443,7 @@ class ClusterHost:
 
     def _find_archive(self) -> Bucket | None:
         """The cluster's folder in the archive with which it is being started."""
-        return self._archive.named
+        return ClusterArchive(self._processes).named
 
     async def _probe_data_dirs(self, nodes: dict[str, RayNode]) -> list[NodeProbe]:
         """The data that the nodes have in the directory that was named, or else in the cluster's previous
