@@ -260,6 +260,12 @@ class BrokerHost:
         """URL of the cluster's folder in the archive; empty: it has none."""
         return "" if self._broker is None or self._broker.archive is None else self._broker.archive.bucket.url
 
+    async def had_archive(self) -> bool:
+        """Whether the cluster has an archive. Nothing calls this, but no released method may go: Ray's
+        pickle of an older broker's class names them all, and without one no call with arguments reaches that
+        broker."""
+        return bool(await self.archive())
+
     async def keep_clients_out(self, is_out: bool) -> None:
         """Let no new client in while the cluster is saved; or let them in again."""
         assert self._broker is not None, "it runs"

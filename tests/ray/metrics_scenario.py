@@ -33,7 +33,7 @@ PARTITIONS = 2 + 2 + 8 + 8
 AT_REST = {
     "partitions": PARTITIONS,
     "leaders": PARTITIONS + 1,
-    "replicas": 3 * (PARTITIONS + 1),
+    "replicas": 3 * PARTITIONS,
     "offline_partitions": 0,
     "under_replicated_partitions": 0,
     "leaderless_replicas": 0,

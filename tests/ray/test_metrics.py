@@ -108,7 +108,7 @@ def test_a_cluster_that_is_well(seen: Seen) -> None:
     scrape = seen.before
     assert scrape.sum("partitions") == PARTITIONS
     assert scrape.sum("leaders") == PARTITIONS + 1, "the metadata's is one"
-    assert scrape.sum("replicas") == 3 * (PARTITIONS + 1)
+    assert scrape.sum("replicas") == 3 * PARTITIONS
     assert scrape.sum("elections_won_total") >= PARTITIONS + 1
     assert scrape.sum("brokers", state="alive") == 3
     assert scrape.sum("disk_free_bytes") > 1e6

@@ -1,0 +1,20 @@
+"""In a rolling upgrade the new release loads Ray's pickles of the old actors' classes, which name each
+method. If one is gone, Ray refuses every call with arguments, and the metadata actor keeps failing."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftlog.actors.broker import BrokerHost
+from raftlog.actors.metadata import MetadataHost
+
+RELEASED = {
+    BrokerHost: "_disk found restore archive had_archive keep_clients_out save_groups has_data start "
+    "_note_progress progress _export_metrics _info launch learn info ready watch clients exchange stop",
+    MetadataHost: "bootstrap spec origin pid brokers plan stop",
+}
+
+
+@pytest.mark.parametrize("actor", RELEASED)
+def test_no_released_method_of_a_lasting_actor_is_gone(actor):
+    assert [name for name in RELEASED[actor].split() if not hasattr(actor, name)] == []
