@@ -69,6 +69,7 @@ nav:
       - docs/reference/limits.md
       - docs/reference/metrics.md
       - docs/reference/permissions.md
+      - docs/reference/kafka.md
   - For contributors:
       - docs/ARCHITECTURE.md
       - docs/DIVERGENCE.md

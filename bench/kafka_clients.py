@@ -36,7 +36,7 @@ from kafka_tables import (
     rows_of_pairs,
     rows_of_tls,
 )
-from page import FRONT, PAGE, fill
+from page import write_tables
 from run import compare, on_terminate
 from works import WORKS, Metrics, Size, Work
 
@@ -98,8 +98,7 @@ def main() -> int:
         show("Groups", JOIN_COLUMNS, rows_of_joins(results))
         show("With TLS", TLS_COLUMNS, rows_of_tls(results))
         if options.json.parent == RESULTS:
-            for page in (FRONT, PAGE):
-                page.write_text(fill(page.read_text(), store.read()))
+            write_tables(store.read())
     for line in failed:
         console.print(line)
     return 1 if failed else 0

@@ -149,4 +149,4 @@ PARTS: Final[dict[str, Callable[[Results], str]]] = {
     "kafka-joins": _table(JOIN_COLUMNS, rows_of_joins),
     "kafka-tls": _table(TLS_COLUMNS, rows_of_tls),
 }
-"""Of docs/PERFORMANCE.md; the ratios of README.md."""
+"""Of docs/PERFORMANCE.md and bench/results/README.md; the ratios of README.md."""

@@ -2,6 +2,7 @@
 markers is written here, the rest by hand. The first page has what users decide by, the second one the rest.
 
 A marker is a comment on a line of its own, ``<!-- bench:latency -->``, and ends with ``<!-- /bench -->``.
+``python bench/page.py`` writes the tables anew, without the plots, which need matplotlib.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from brokers import rows_of
 from contenders.listing import KINDS
 from kafka_tables import PARTS as KAFKA_PARTS
 from scale import FIGURES, SOLO
-from store import Results, metric, script
+from store import Results, metric, read, script
 from works import WORKS
 
 FRONT: Final = Path(__file__).parents[1] / "README.md"
@@ -70,6 +71,11 @@ def write_page(results: Results, pages: Sequence[Path] = (PAGE, DETAILS), plots:
     plots.mkdir(parents=True, exist_ok=True)
     for group in PLOTTED:
         draw(group, results, plots)
+    write_tables(results, pages)
+
+
+def write_tables(results: Results, pages: Sequence[Path] = (FRONT, PAGE, DETAILS)) -> None:
+    """Write every marked part anew."""
     for page in pages:
         page.write_text(fill(page.read_text(), results))
 
@@ -324,10 +330,25 @@ def queues_table(_results: Results) -> str:
     kills = sorted(one["after_kill_s"])
     rate, start = number(one["late_done_per_s"]), number(one["late_start_p50_ms"])
     return (
-        f"{markdown(columns, rows)}\n\nBehind a million finished tasks {rate} are done in a second. "
-        f"With 10,000 delayed ones besides, a task starts after {start} ms. A killed "
-        f"worker's task is with another one after {kills[len(kills) // 2]:.2f} s (at most {kills[-1]:.2f} s)."
+        f"{markdown(columns, rows)}\n\nAfter a million finished tasks, raftlog's workers do {rate} a second. "
+        f"With 10,000 delayed tasks as well, a task starts after {start} ms. A killed worker's task "
+        f"goes to another worker after {kills[len(kills) // 2]:.2f} s (at most {kills[-1]:.2f} s)."
     )
+
+
+def serve_table(_results: Results) -> str:
+    """Of ``serve.py``."""
+    found = script("serve")
+    if found is None:
+        return "Not measured."
+    titles = {
+        "start_p50_ms": "from `enqueue_task_sync` to the handler, p50 ms",
+        "start_p99_ms": "p99 ms",
+        "done_per_s": f"enqueued and done/s, of {found['options'][0]:,}",
+        "again_s": "a killed replica's task begins again after, s",
+    }
+    rows = [[name, *(number(one[key]) for key in titles)] for name, one in found["serve"].items()]
+    return markdown(["", *titles.values()], rows)
 
 
 def losses_table(_results: Results) -> str:
@@ -411,6 +432,7 @@ PARTS: Final[dict[str, Callable[[Results], str]]] = {
     "p99": tails,
     "queues": queues_table,
     "scale": solo_table,
+    "serve": serve_table,
     "side-by-side": side_by_side,
     "slow": slow_table,
     "transactions": transactions_table,
@@ -454,3 +476,7 @@ def draw(group: str, results: Results, folder: Path) -> None:
     axes.grid(axis="y", alpha=0.3)
     axes.legend(fontsize=7, loc="center left", bbox_to_anchor=(1.0, 0.5))
     figure.savefig(folder / f"{group}.png", metadata={"Software": None})
+
+
+if __name__ == "__main__":
+    write_tables(read())

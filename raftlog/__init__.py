@@ -393,7 +393,7 @@ def read_topic(
         record_columns: with ``schema``, in the place of ``columns``: what to read of each record besides its
             fields, such as ["key", "timestamp"], or "tombstone". These columns begin with an underscore
             (``_key``), and each field has its own name. Without it a field that is called like a column of
-            the record has a prefix (``value_timestamp``).
+            the record has a prefix (``value_timestamp``), as with it one called ``_key`` (``value__key``).
         key_schema: with ``schema``: what the keys are. Any kind of schema makes the column of keys a struct,
             and ``pyarrow.string()`` or the type of a number makes it that.
         options: options of ``ray.data.read_datasource``, such as ``override_num_blocks`` or ``num_cpus``.

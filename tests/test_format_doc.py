@@ -114,11 +114,11 @@ def arrays_of(data: bytes, count: int) -> list[list[int]]:
 def read_journal(disk: SimDisk, path: str, seen: Counter[str]) -> None:
     """A file of the journal, up to the first invalid record."""
     data = disk.content(path)
-    head = header("Journal", data)
+    head = header("Write-ahead log", data)
     assert (head["magic"], head["version"], head["crc"]) == (b"RLOGJRNL", 1, crc32c(data[:44]))
     at = head["size"]
     while len(data) >= at + 25:
-        record = header("Journal", data, at, table=1)
+        record = header("Write-ahead log", data, at, table=1)
         end = at + record["length"]
         if record["length"] < 25 or record["crc"] != crc32c(data[at + 8 : end]):
             break

@@ -1,4 +1,4 @@
-"""The requests that are served. ApiVersions tells clients of them, and docs/KAFKA_CLIENTS.md lists them."""
+"""The requests that are served. ApiVersions tells clients of them, and docs/reference/kafka.md lists them."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ class _Range(NamedTuple):
     highest: int
 
 
-_RANGES: Final = {
+RANGES: Final = {
     _LOCK: _Range(30_000, 15_000, 60_000),
     _SESSION: _Range(45_000, 45_000, 60_000),
     _HEARTBEAT: _Range(5_000, 5_000, 15_000),
@@ -54,7 +54,7 @@ _RANGES: Final = {
 DEFAULTS: Final[Mapping[str, str]] = {
     _OFFSET_RESET: LATEST,
     _ISOLATION: _COMMITTED,
-    **{name: str(each.default) for name, each in _RANGES.items()},
+    **{name: str(each.default) for name, each in RANGES.items()},
     _DEAD_LETTERS: "",
     **_SWITCHES,
 }
@@ -141,8 +141,8 @@ def check_setting(name: str, value: str) -> None:
     """Raise ConfigError if a group cannot have this setting."""
     if len(value) > VALUE_CHARS_MAX:
         raise ConfigError(f"a setting of a group has at most {VALUE_CHARS_MAX} characters")
-    if name in _RANGES:
-        _, lowest, highest = _RANGES[name]
+    if name in RANGES:
+        _, lowest, highest = RANGES[name]
         if not (value.isascii() and value.isdigit() and lowest <= int(value) <= highest):
             raise ConfigError(f"{name} is a number from {lowest} to {highest}, not {value!r}")
     elif name == _OFFSET_RESET:
@@ -174,7 +174,7 @@ def check_levels(changes: Mapping[str, str | None], level: int) -> None:
 def setting_rows(given: Mapping[str, str]) -> Iterator[tuple[str, str, str, str]]:
     """(name, value, default, kind) of each setting."""
     for name, default in DEFAULTS.items():
-        kind = "int" if name in _RANGES else "boolean" if name in _SWITCHES else "string"
+        kind = "int" if name in RANGES else "boolean" if name in _SWITCHES else "string"
         yield name, given.get(name, default), default, kind
 
 

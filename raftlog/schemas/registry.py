@@ -72,9 +72,12 @@ class Registry:
 
     Args:
         url: where it is, such as ``http://user:password@registry:8081``; several are separated by commas.
+            In a password, write ``%2F``, ``%3F``, ``%23`` and ``%2C`` for ``/``, ``?``, ``#`` and a comma.
+            Errors do not show the login.
         subject: the name of the schema there. None: the topic's name and ``-value``, or ``-key``.
         message: for Protobuf, the generated class of the messages.
-        settings: more settings of confluent-kafka's ``SchemaRegistryClient``, such as ``ssl.ca.location``.
+        settings: more settings of confluent-kafka's ``SchemaRegistryClient``, such as ``ssl.ca.location``,
+            or the login as ``basic.auth.user.info``.
     """
 
     url: str

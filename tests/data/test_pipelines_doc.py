@@ -39,7 +39,7 @@ def test_from_nothing_to_a_pipeline(
     monkeypatch.setattr(raftlog, "start", lambda: log)
     monkeypatch.setattr(connect, "connect", lambda *_: log)
     monkeypatch.chdir(tmp_path)
-    begin, read, transform, write, stream, typed, copy, archive, steps = PROGRAMS
+    begin, read, transform, write, stream, copy, archive, typed = PROGRAMS
     scope: dict[str, Any] = {"__name__": "pipeline"}
     for program in (begin, read, transform, write, write):
         exec(program, scope)
@@ -56,10 +56,10 @@ def test_from_nothing_to_a_pipeline(
     assert list((tmp_path / "orders").glob("*.parquet"))
     assert sum(positions(log, "archive", [("purchases", each) for each in range(6)]).values()) == 2000
     assert scope["raftlog"].read_topic("purchases", group="archive").count() == 0
-    for program in (begin, read, transform, write, stream, copy, steps):  # once more, on the same cluster
+    for program in (begin, read, transform, write, stream, copy):  # once more, on the same cluster
         exec(program, scope)
     assert invoices(log) == sorted(expected * 3)
 
 
 def test_every_program_is_one_that_was_run() -> None:
-    assert len(PROGRAMS) == 9
+    assert len(PROGRAMS) == 8

@@ -1,4 +1,4 @@
-"""The table of docs/PUBLISHED.md. Runs write their outcomes into it, with ``--page``."""
+"""The table of cases in the README beside this file. Runs write their outcomes into it, with ``--page``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 
 from tests.published.case import Case
 
-PAGE: Final = Path(__file__).parents[2] / "docs" / "PUBLISHED.md"
+PAGE: Final = Path(__file__).with_name("README.md")
 HEAD: Final = (
     "| case | who failed | what raftlog did | `python -m tests.published` … |\n| --- | --- | --- | --- |\n"
 )

@@ -51,7 +51,7 @@ def arguments(given: Sequence[str], cases: Iterable[str]) -> argparse.Namespace:
     )
     parser.add_argument("--rounds", type=int, default=0, help="how often the faults of a case come")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep histories and logs in a new folder")
-    parser.add_argument("--page", action="store_true", help="write what happened into docs/PUBLISHED.md")
+    parser.add_argument("--page", action="store_true", help="write the outcomes into the table of results")
     chosen = parser.parse_args(given)
     if unknown := sorted(set(chosen.cases) - set(cases)):
         parser.error(f"no such case: {', '.join(unknown)}; --list names them")

@@ -1,4 +1,4 @@
-"""docs/PUBLISHED.md has all cases, as they are."""
+"""The table of results has all cases, as they are, and the manual names those that went wrong."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 from tests.published.cases import load_cases
 from tests.published.page import NOT_RUN, PAGE, outcomes, update
 from tests.published.result import Result, outcome
+from tools import manual
 
 CASES = load_cases()
 
@@ -21,6 +22,14 @@ def test_the_page_is_up_to_date() -> None:
     page = PAGE.read_text()
     assert update(page, CASES.values(), {}) == page
     assert list(outcomes(page)) == list(CASES)
+
+
+def test_the_manual_names_each_case_that_went_wrong() -> None:
+    """It says of all others that nothing was found."""
+    results, summary = PAGE.read_text(), manual.read(manual.DOCS / "PUBLISHED.md")
+    wrong = {name for name, text in outcomes(results).items() if not text.startswith("nothing wrong")}
+    assert wrong == {name for name in CASES if f"In `{name}`" in summary}
+    assert results.count("| **") + results.count(NOT_RUN) == len(wrong), "a part of a world went wrong"
 
 
 def test_an_outcome_is_written_into_its_row() -> None:

@@ -1,4 +1,4 @@
-"""The second table of docs/PUBLISHED.md: failures of others that are part of each world. ``python -m
+"""The second table of tests/published/README.md: failures of others that are part of each world. ``python -m
 tests.world.page FOLDER…`` writes it anew, from the folders that ``python -m tests.world --keep FOLDER`` has
 left."""
 

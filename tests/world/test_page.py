@@ -1,4 +1,4 @@
-"""docs/PUBLISHED.md has the failures that are part of a world, as they are."""
+"""tests/published/README.md has the failures that are part of a world, as they are."""
 
 from __future__ import annotations
 

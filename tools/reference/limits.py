@@ -53,9 +53,20 @@ _LIMITS: Final = {
         "The interval of a schedule": "from {occurrences.EVERY_MS_MIN} to {occurrences.EVERY_MS_MAX}",
         "Missed times that a schedule makes up for": "{occurrences.MISSED_MAX}",
     },
+    "Typed columns": {
+        "Nesting of JSON without a schema": "{schemas.shapes.DEPTH_MAX} levels",
+        "Fields of JSON without a schema": "{schemas.shapes.FIELDS_MAX}",
+        "Items of Avro's lists that take no bytes, such as `null`": "{avro_limits.EMPTY_MAX} in a value, and "
+        "one more for each of its bytes",
+        "A decimal of Avro": "{avro_limits.DECIMAL_BYTES_MAX}",
+        "Fields and types of an Avro schema, with its named types written out": "{avro_limits.TYPES_MAX}",
+        "Schema ids that a process asks a registry for in vain": "{schemas.registry.MISSES_MAX} in "
+        "{schemas.registry.MISS_S}; beyond that, only values of the subject's own and of known schemas fit",
+    },
     "Kafka clients": {
         "Connections to one broker": "{kafka.listener.CONNECTIONS_MAX}, or half of its limit of open files",
         "A request without records": "{kafka.connection._REQUEST_BYTES_MAX}",
+        "A request with records": "{net.frames.FRAME_BYTES_MAX}",
         "Partitions, topics and other things in a request": "{lengths.ELEMENTS_MAX}",
         "Members of a share group": "{coordinators.share_groups.MEMBERS_MAX}",
         "Locked records of a share group in a partition": "{group_settings.LOCKS_MAX}",

@@ -12,6 +12,7 @@ from tools.reference import (
     environment,
     errors,
     figures,
+    kafka,
     limits,
     metrics,
     permissions,
@@ -36,6 +37,7 @@ These pages are written from raftlog's source.
 - [Limits](limits.md) of sizes, names, members, partitions and times.
 - [Metrics](metrics.md) for Prometheus.
 - [Permissions](permissions.md), and the requests that need them.
+- [Kafka's protocol](kafka.md): requests and versions, and the settings of share groups.
 """
 
 
@@ -51,6 +53,7 @@ def reference() -> dict[str, str]:
         "limits.md": limits.page(),
         "metrics.md": metrics.page(),
         "permissions.md": permissions.page(),
+        "kafka.md": kafka.page(),
     }
     return {name: f"{text.rstrip()}\n\n{_NOTE}\n" for name, text in made.items()}
 
