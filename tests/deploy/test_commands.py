@@ -13,9 +13,10 @@ import typer
 import yaml
 
 from raftlog.cli.main import app
+from tools import manual
 
 ROOT = Path(__file__).parents[2]
-TEXTS = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+TEXTS = manual.hand_written()
 DEPLOYMENT = sorted(
     [ROOT / "cluster.yaml", *(each for each in (ROOT / "deploy").rglob("*") if each.is_file())]
 )

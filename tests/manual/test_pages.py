@@ -42,7 +42,6 @@ def test_names_of_pages_differ_in_more_than_case():
     assert [name for name, count in names.items() if count > 1] == []
 
 
-@pytest.mark.xfail(strict=True, reason="some pages still link to SETTINGS.md")
 def test_no_page_links_to_one_that_has_moved():
     gone = {page for page in manual.pages() if manual.moved(manual.read(page))}
     found = [

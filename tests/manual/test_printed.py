@@ -10,12 +10,7 @@ import pytest
 from tests.manual.printed import Command, WrongMark, lacking, run_page, steps
 from tools import manual
 
-UNMARKED = ("ARCHIVE", "CONSOLE", "GUIDE", "OPERATIONS", "QUEUES")
-"""Pages that do not say yet what their commands need."""
-PAGES = [
-    pytest.param(page, id=manual.name_of(page), marks=[pytest.mark.xfail] * (page.stem in UNMARKED))
-    for page in manual.hand_written()
-]
+PAGES = [pytest.param(page, id=manual.name_of(page)) for page in manual.hand_written()]
 
 
 @pytest.mark.parametrize("page", PAGES)
