@@ -39,7 +39,9 @@ markdown_extensions:
 nav:
   - Start: README.md
   - docs/GUIDE.md
-  - docs/SEMANTICS.md
+  - docs/RECORDS.md
+  - docs/GROUPS.md
+  - docs/EXACTLY_ONCE.md
   - docs/QUEUES.md
   - docs/PIPELINES.md
   - docs/TABLES.md
@@ -50,10 +52,11 @@ nav:
   - docs/OPERATIONS.md
   - docs/SECURITY.md
   - docs/ARCHIVE.md
-  - docs/GLOSSARY.md
+  - docs/SEMANTICS.md
   - docs/PERFORMANCE.md
   - docs/PUBLISHED.md
   - docs/COMPATIBILITY.md
+  - docs/GLOSSARY.md
   - Changelog: CHANGELOG.md
   - Reference:
       - docs/reference/README.md

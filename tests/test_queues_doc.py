@@ -1,4 +1,4 @@
-"""The examples of docs/QUEUES.md run as they stand there."""
+"""The manual's examples of queues run as they stand there."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import json
 import re
 import shlex
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
@@ -17,9 +16,7 @@ from raftlog.cli.session import Session
 from raftlog.client.log import Log
 from raftlog.errors import TaskFailed
 from raftlog.testing.local_cluster import LocalCluster
-
-PAGE = Path(__file__).parents[1] / "docs" / "QUEUES.md"
-EXAMPLES = dict(re.findall(r"<!-- example: (\w+) -->\n```\w+\n(.*?)```", PAGE.read_text(), re.DOTALL))
+from tools import manual
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +36,7 @@ def log(cluster):
 
 
 def run_python(name, log, **names):
-    exec(EXAMPLES[name], {"raftlog": raftlog, "log": log, **names})
+    exec(manual.example(name), {"raftlog": raftlog, "log": log, **names})
 
 
 def run_command(log, *words):
@@ -51,7 +48,8 @@ def run_command(log, *words):
 
 def run_commands(name, log):
     """What each command prints."""
-    return [run_command(log, *shlex.split(line, comments=True)[2:]) for line in EXAMPLES[name].splitlines()]
+    lines = manual.example(name).splitlines()
+    return [run_command(log, *shlex.split(line, comments=True)[2:]) for line in lines]
 
 
 def read(log, topic):

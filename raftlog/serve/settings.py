@@ -21,10 +21,10 @@ class TaskQueueConfig(Settings):
     login: dict[str, Any] = Field(default={}, repr=False)
     """Further arguments of ``raftlog.connect``, such as ``servers``, ``user`` and ``password``."""
     partitions: Annotated[int, Field(ge=1)] = 8
-    """Of the queue's topic, if that does not exist yet. More of them share the work of more brokers; the
-    number of replicas does not depend on it."""
+    """The partitions of the queue's topic, if that does not exist yet. More of them spread the work over more
+    brokers; the number of Serve's replicas does not depend on it."""
     retention_ms: Annotated[int, Field(ge=-1)] = DAY_MS
-    """The same: how long finished tasks stay readable. Others stay until they are finished."""
+    """How long a new topic keeps finished tasks. Other tasks stay until they are finished."""
     group: str = "workers"
     """Each task goes to one replica of each group."""
     order: Literal["none", "key", "priority"] = "none"

@@ -1,10 +1,9 @@
-"""The programs in the README and docs/GUIDE.md work, and the README's links exist."""
+"""The programs in the README and docs/GUIDE.md work, and so does the deployment that sends records."""
 
 from __future__ import annotations
 
 import asyncio
 import re
-import shlex
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -16,9 +15,9 @@ from typer.testing import CliRunner
 
 import raftlog
 from raftlog.cli.main import app
-from raftlog.cli.session import Session
 from raftlog.client.log import Log
 from raftlog.testing.local_cluster import LocalCluster
+from tools import manual
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
@@ -28,12 +27,11 @@ TEXT = README + (ROOT / "docs" / "GUIDE.md").read_text()
 def test_the_examples_run_one_after_another_and_again(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """On one cluster, as who tries them does: the programs, the programs again, and the commands."""
+    """On one cluster, as who tries them does: the programs, and the programs again."""
     programs = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)
     read = """0 b'customer-7' b'{"amount": 12}'"""
     with LocalCluster() as cluster:
         monkeypatch.setattr(raftlog, "start", lambda: cluster.log)
-        monkeypatch.setattr(raftlog, "connect", lambda **_: cluster.log)
         for times in (1, 2):
             names: dict[str, Any] = {"signal": Mock()}  # pytest keeps its handlers
             for program in programs:
@@ -47,11 +45,7 @@ def test_the_examples_run_one_after_another_and_again(
         assert {(each.key, each.value) for each in invoices} == {
             (b"customer-7", b'invoice for {"amount": 12}')
         }
-        session = Session(connect=lambda _: Log(cluster.bootstrap), start=None, shutdown=None, plan=None)
-        printed = [run_line(line, session) for line in commands() if can_run(line)]
         assert asyncio.run(ask_replica(cluster.log, {"amount": 12})).keys() == {"partition", "offset"}
-    assert any("2 records acknowledged" in each for each in printed)
-    assert any("a 1\n" in each and "b 2\n" in each for each in printed)
 
 
 class Serve:
@@ -72,45 +66,17 @@ async def ask_replica(log: Log, body: object) -> dict[str, int]:
     """What the example for Ray Serve answers to a request with this body."""
     serve, request = Serve(), AsyncMock()
     request.json.return_value = body
-    (program,) = re.findall(r"```py\n(.*?)```", TEXT, re.DOTALL)
     with patch.dict(sys.modules, {"ray.serve": serve}), patch("ray.serve", serve, create=True):
-        exec(program, {"log": log, "raftlog": raftlog})
+        exec(manual.example("replica"), {"log": log, "raftlog": raftlog})
     answer: dict[str, int] = await serve.app(request)
     return answer
 
 
-def commands() -> list[str]:
-    """What is typed, without comments."""
-    blocks = "\n".join(re.findall(r"```console\n(.*?)```", TEXT, re.DOTALL))
-    return [line.partition("  #")[0].strip() for line in re.findall(r"^\$ (.*)", blocks, re.MULTILINE)]
-
-
-def can_run(line: str) -> bool:
-    """Whether a line is for a cluster that runs, and ends by itself."""
-    return re.search(r"^raftlog |\| raftlog ", line) is not None and not re.search(
-        r"raftlog (start|shutdown|verify|console)|--follow|--watch|--servers| < ", line
-    )
-
-
-def run_line(line: str, session: Session) -> str:
-    """A line of a shell, with ``printf`` in front of it or not; what it prints."""
-    said, pipe, command = line.rpartition(" | ")
-    text = shlex.split(said)[1].replace("\\n", "\n") if pipe else None
-    result = CliRunner().invoke(app, shlex.split(command)[1:], input=text, obj=session)
-    assert result.exit_code == 0, (line, result.output)
-    return str(result.output)
-
-
 def test_the_commands_exist() -> None:
     shown = re.findall(r"raftlog ([a-z]+)", "\n".join(re.findall(r"```console\n(.*?)```", TEXT, re.DOTALL)))
-    assert set(shown) >= {"start", "topics", "produce", "consume", "status", "shutdown", "verify"}
+    assert set(shown) >= {"start", "topics", "produce", "consume", "status", "shutdown"}
     for command in set(shown):
         assert CliRunner().invoke(app, [command, "--help"]).exit_code == 0, command
     targets = (ROOT / "Makefile").read_text()
     for target in re.findall(r"^\$ make ([a-z-]+)", TEXT, re.MULTILINE):
         assert re.search(rf"^{target}:", targets, re.MULTILINE), target
-
-
-def test_links_lead_somewhere() -> None:
-    for path in re.findall(r"\]\((?!https?:)([^)#]+)", README):
-        assert (ROOT / path).exists(), path

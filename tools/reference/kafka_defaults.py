@@ -53,6 +53,7 @@ KAFKAS: Final[dict[str, dict[str, str]]] = {
     },
     "broker": {"kafka_auto_create": "true", "num_partitions": "1"},
     "security": {"client_certificates": "none", "principal_rules": "DEFAULT"},
+    "serve": {},
 }
 """Which settings Kafka has, too, and its own default; none is shown if that is empty."""
 

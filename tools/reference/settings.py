@@ -18,6 +18,7 @@ from raftlog.config import (
 )
 from raftlog.kafka.setting_texts import docstrings
 from raftlog.security.settings import SecurityConfig
+from raftlog.serve.settings import TaskQueueConfig
 from tools.reference.kafka_defaults import KAFKAS, SIMILAR
 from tools.reference.markdown import inline, joined, sentence, table
 
@@ -29,6 +30,7 @@ MODELS: Final[dict[str, type[Settings]]] = {
     "topic": TopicConfig,
     "broker": BrokerConfig,
     "security": SecurityConfig,
+    "serve": TaskQueueConfig,
 }
 """By their place in the page."""
 WORKING: Final = (
@@ -98,6 +100,12 @@ They hold for all brokers of a cluster, from its start on: a running cluster nee
 `log.alter_security`.
 
 {security}
+
+## Ray Serve's adapter
+
+The keys of `adapter_config`: see [Ray Serve](../SERVE.md).
+
+{serve}
 
 ## What Kafka has and raftlog has not
 

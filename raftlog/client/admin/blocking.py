@@ -105,9 +105,8 @@ class BlockingMethods(ABC):
 
         Most keys belong to other partitions afterwards. Records that are there stay where they are, so they
         are not ordered with later records of the same key. Each producer uses the new partitions after some
-        seconds. Consumer groups read them from their beginning. Consumers without a group read only the
-        partitions that there were when they were created. In a compacted topic, and in a :meth:`table`, old
-        values and deleted keys may come back, because the old records stay.
+        seconds. Consumers read them too, unless they were created with ``assign``. In a compacted topic, and
+        in a :meth:`table`, old values and deleted keys may come back, because the old records stay.
 
         Args:
             name: the topic.

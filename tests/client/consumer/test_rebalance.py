@@ -42,7 +42,7 @@ def test_fifty_members_share_five_hundred_partitions(monkeypatch: pytest.MonkeyP
         readers = [world.reader(f"r{number}") for number in range(MEMBERS)]
         took = world.until(lambda: world.is_shared(PARTITIONS))
         assert took < 3.0
-        # docs/SEMANTICS.md tells users: 4 to 10 each
+        # docs/GROUPS.md tells users: 4 to 10 each
         assert max(wire.beats.values()) <= 12, "heartbeats from joining to all consuming"
         assert sum(wire.beats.values()) <= 6.5 * MEMBERS
         world.loop.run_for(1.0)
