@@ -18,6 +18,7 @@ NAMED = re.compile(r"\b(_?RAFTLOG_[A-Z_]*[A-Z])\b|(?:environ(?:\.\w+\(|\[)|geten
 NEAR_ENVIRON = re.compile(r"\"([A-Z][A-Z0-9]*(?:_[A-Z0-9]+)+)\"")
 
 
+@pytest.mark.filterwarnings("ignore::pydantic.PydanticDeprecatedSince20")  # when ray.serve is imported
 def test_the_reference_and_the_figures_are_those_of_the_source():
     assert [manual.name_of(page) for page in pages.stale()] == [], f"write them anew: {pages.COMMAND}"
 
