@@ -18,7 +18,7 @@
 #     ray exec cluster.yaml '~/raftlog-venv/bin/raftlog shutdown'
 #     ray exec cluster.yaml '~/raftlog-venv/bin/raftlog start --data-dir ~/raftlog-data --kafka-port 9092 --kafka-host 0.0.0.0'
 #
-# deploy/aws.yaml is the same on AWS, deploy/kuberay on Kubernetes; docs/OPERATIONS.md says how to go on from here.
+# deploy/aws.yaml is the same on AWS, deploy/kuberay on Kubernetes; docs/DEPLOY.md says how to go on from here.
 
 cluster_name: raftlog
 

@@ -34,7 +34,7 @@ auth:
   ssh_user: ubuntu
 
 # As many as there are brokers: Ray's autoscaler neither adds any nor takes one away for being idle. What is to scale
-# with the load is another node type; see docs/OPERATIONS.md before brokers get onto nodes that come and go.
+# with the load is another node type; see docs/DEPLOY.md before brokers get onto nodes that come and go.
 max_workers: 2
 idle_timeout_minutes: 525600
 

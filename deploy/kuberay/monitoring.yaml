@@ -38,6 +38,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "No broker of cluster {{ $labels.cluster }} reports"
+            runbook: docs/FAILURES.md#the-whole-cluster-is-down-or-lost-power
             description: >-
               All brokers are down, or Prometheus does not get their metrics. Run `raftlog health`. If nobody
               answers, bring back Ray and its nodes, then `raftlog start`. If all is well, look at Prometheus' targets.
@@ -50,6 +51,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "A partition of cluster {{ $labels.cluster }} has no leader"
+            runbook: docs/FAILURES.md#a-partition-has-no-leader
             description: >-
               It can be neither written nor read. Bring back the brokers that hold it: `raftlog health`
               names them.
@@ -59,6 +61,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Replicas of cluster {{ $labels.cluster }} are behind or missing"
+            runbook: docs/FAILURES.md#why-does-a-replica-lag
             description: >-
               One more loss may stop a partition. `raftlog status` says which replicas lag, and why. Add a node
               if one is gone for good.
@@ -68,6 +71,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "A broker of cluster {{ $labels.cluster }} does not answer"
+            runbook: docs/FAILURES.md#a-broker-or-node-is-down
             description: >-
               Look at its node, its process (`ray list actors`) and its log file.
         - alert: RaftlogControllerDown
@@ -79,6 +83,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "The controller of cluster {{ $labels.cluster }} is down"
+            runbook: docs/FAILURES.md#rays-head-node-is-down
             description: >-
               No broker is started and no replica moves; produce and consume continue. Look at Ray's head node and
               the log of the metadata actor; `raftlog start` starts the actor if it is gone. If most brokers are
@@ -91,6 +96,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is full, has failed or hangs"
+            runbook: docs/FAILURES.md#the-disk-is-full
             description: >-
               The broker takes no writes. Make room, or replace the disk.
         - alert: RaftlogDiskNearlyFull
@@ -99,6 +105,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is nearly full"
+            runbook: docs/FAILURES.md#the-disk-is-full
             description: >-
               Use a larger disk or a shorter retention, or delete topics.
         - alert: RaftlogReplicasOutOfService
@@ -107,6 +114,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Replicas on broker {{ $labels.broker }} of cluster {{ $labels.cluster }} are out of service"
+            runbook: docs/FAILURES.md#data-is-damaged
             description: >-
               They are damaged, lost or halted, and not repaired yet. `raftlog status` says why. A halted one
               waits for a newer release.
@@ -119,6 +127,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Damaged data on broker {{ $labels.broker }} of cluster {{ $labels.cluster }} was repaired"
+            runbook: docs/FAILURES.md#data-is-damaged
             description: >-
               Check the disk: it will probably happen again.
         - alert: RaftlogSyncsSlow
@@ -127,6 +136,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} syncs slowly"
+            runbook: docs/FAILURES.md#writes-are-slow-or-leaders-keep-moving
             description: >-
               Every acknowledgement takes as long. Find what else uses the disk, or use a faster one.
         - alert: RaftlogProduceSlow
@@ -135,6 +145,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Producers wait for broker {{ $labels.broker }} of cluster {{ $labels.cluster }}"
+            runbook: docs/FAILURES.md#writes-are-slow-or-leaders-keep-moving
             description: >-
               The disks of a majority or the network are slow, or a broker is short of CPU: compare with
               RaftlogSyncsSlow and RaftlogEventLoopLate.
@@ -145,6 +156,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The event loop of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is late"
+            runbook: docs/FAILURES.md#writes-are-slow-or-leaders-keep-moving
             description: >-
               The broker gets too little CPU, which leads to elections. Put less on its node, or add nodes.
         - alert: RaftlogLeadersMove
@@ -153,6 +165,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Leaders of cluster {{ $labels.cluster }} keep moving"
+            runbook: docs/FAILURES.md#writes-are-slow-or-leaders-keep-moving
             description: >-
               That is more than a restart explains. Look at the event loops, the syncs, the network between
               nodes, and `leader_lost` in the logs.
@@ -164,6 +177,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The archive of cluster {{ $labels.cluster }} lacks the newest records"
+            runbook: docs/ARCHIVE.md#the-store-is-away
             description: >-
               They would be lost with the disks. `raftlog archive status` says how many seconds, and the log of the
               broker that leads the metadata says why.
@@ -175,6 +189,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The archive of cluster {{ $labels.cluster }} loses objects"
+            runbook: docs/ARCHIVE.md#when-objects-are-damaged-or-gone
             description: >-
               Brokers write again what a disk still has. `raftlog archive status` names what was lost. Find out who
               removes objects there, such as a life-cycle rule.
@@ -184,6 +199,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Group {{ $labels.group }} does not keep up with topic {{ $labels.topic }}"
+            runbook: docs/GROUPS.md#my-consumer-is-slow
             description: >-
               Start more members, up to the number of partitions. Choose the number in the rule by what is late
               for you.
@@ -193,6 +209,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Tasks or records of {{ $labels.topic }} have failed for good"
+            runbook: docs/QUEUES.md#single-tasks-and-dead-letters
             description: >-
               `raftlog dead-letters list TOPIC` says why. Mend the cause, then retry or remove them.
         - alert: RaftlogRequestsRefused
@@ -201,6 +218,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Brokers of cluster {{ $labels.cluster }} refuse requests"
+            runbook: docs/FAILURES.md#writes-are-slow-or-leaders-keep-moving
             description: >-
               Their buffers are full, and clients try again. Find what is slow: syncs, followers, or too few
               brokers.
@@ -210,6 +228,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Transactions of cluster {{ $labels.cluster }} are begun and not ended"
+            runbook: docs/EXACTLY_ONCE.md#an-open-transaction-blocks-consumers
             description: >-
               Readers of committed records wait for them. `raftlog transactions list` shows them.
         - alert: RaftlogFailedLogins
@@ -218,6 +237,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Many logins at cluster {{ $labels.cluster }} fail"
+            runbook: docs/SECURITY.md#audit
             description: >-
               Somebody guesses passwords, or a program has an old one. `login_failed` in the brokers' logs says
               from which address and as whom.

@@ -22,7 +22,7 @@
 #     kubectl exec $HEAD -c ray-head -- raftlog shutdown
 #     kubectl exec $HEAD -c ray-head -- raftlog start --data-dir /data/raftlog --kafka-port 9092 --kafka-host 0.0.0.0
 #
-# monitoring.yaml has the alerts, raycluster-rocksdb.yaml is this file without Redis, and docs/OPERATIONS.md says how to
+# monitoring.yaml has the alerts, raycluster-rocksdb.yaml is this file without Redis, and docs/CHANGE.md says how to
 # upgrade: KubeRay leaves the pods as they are when the image changes.
 #
 # KubeRay has no volumes of a worker's own. So each broker is a worker group of one pod with a claim of its own: a pod

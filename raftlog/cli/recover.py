@@ -32,8 +32,9 @@ _STATEMENT = """\
 - Where __groups is cut, groups go on from older positions and read again what they have read. Where
   __transactions is cut, or a partition that a transaction wrote to, a transaction may be there in one place
   and missing in another.
-- Consumers that have read beyond the end are told LogTruncated; producers may be told OutOfOrderSequence.
-- This is a [bold]new history[/bold], in a new term. The lost brokers are removed from the cluster: should
+- Consumers that have read beyond the end log a warning and go on; with auto_offset_reset="none" they get
+  LogTruncated. Producers may get OutOfOrderSequence.
+- This is a [bold]new timeline[/bold], in a new term. The lost brokers are removed from the cluster: should
   their disks turn up, their data are not let in any more. There is no way back: copy the directories first.
 """
 

@@ -1,7 +1,7 @@
 """The audit log: who was refused what, who could not log in, and who has changed the rules.
 
 What happens again and again is one line at its beginning, and one each minute with how often it has happened
-since. docs/SECURITY.md shows the lines, docs/OPERATIONS.md lists their events.
+since. docs/SECURITY.md shows the lines, docs/MONITORING.md lists their events.
 """
 
 from __future__ import annotations

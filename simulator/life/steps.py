@@ -1,4 +1,4 @@
-"""What an operator does to a cluster in an ordinary year, in the way that docs/OPERATIONS.md describes."""
+"""What an operator does to a cluster in an ordinary year, in the way that docs/CHANGE.md describes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each alert is caused in a simulated cluster, and has to fire when docs/OPERATIONS.md says. Prometheus'
+"""Each alert is caused in a simulated cluster, and has to fire when docs/MONITORING.md says. Prometheus'
 own ``promtool`` evaluates the rules."""
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from tests.deploy.alert_kit import SCRAPE_S, ScrapedWorld
 
 ROOT = Path(__file__).parents[2]
 ALERTS = ROOT / "deploy/grafana/alerts.yaml"
-ROWS = re.findall(r"^\| .* \| `(Raftlog\w+)` \| (\d+) \|", (ROOT / "docs/OPERATIONS.md").read_text(), re.M)
+PAGE = (ROOT / "docs/MONITORING.md").read_text()
+ROWS = re.findall(r"^\| .* \| `(Raftlog\w+)` \| (\d+) \|", PAGE, re.M)
 MINUTES = {alert: int(minutes) for alert, minutes in ROWS}
 ARCHIVE = {"archive": "sim://bucket/folder"}
 CAUSES = {}
@@ -227,6 +228,14 @@ def test_the_manual_has_every_alert_and_each_has_a_cause():
     assert (
         {rule["alert"] for rule in group["rules"]} == MINUTES.keys() == {each[0] for each in CAUSES.values()}
     )
+
+
+def test_each_alert_names_the_runbook_that_the_manual_links_to():
+    """The site's build checks these links."""
+    (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
+    linked = set(re.findall(r"`(Raftlog\w+)` \| \d+ \| \[.*?\]\((.*?)\)", PAGE))
+    named = {(rule["alert"], rule["annotations"]["runbook"].removeprefix("docs/")) for rule in group["rules"]}
+    assert named == linked
 
 
 def firing(scrapes, expected, selector=""):

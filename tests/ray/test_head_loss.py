@@ -1,5 +1,5 @@
 """The head node fails, and all of Ray with it. Another Ray starts, and ``raftlog start`` with the same
-directories recovers everything, as docs/OPERATIONS.md describes."""
+directories recovers everything, as docs/FAILURES.md describes."""
 
 from __future__ import annotations
 

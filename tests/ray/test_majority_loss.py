@@ -1,5 +1,5 @@
 """Two of three disks are lost for good. Ray alone cannot bring the cluster back; ``raftlog recover`` makes
-it go on from the third disk, as docs/OPERATIONS.md describes."""
+it go on from the third disk, as docs/FAILURES.md describes."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from raftlog.telemetry.catalogue import BROKER_METRICS, CLUSTER_METRICS, Kind, M
 ROOT = Path(__file__).parents[2]
 DASHBOARD = ROOT / "deploy" / "grafana" / "raftlog.json"
 ALERTS = ROOT / "deploy" / "grafana" / "alerts.yaml"
-OPERATIONS = ROOT / "docs" / "OPERATIONS.md"
+MONITORING = ROOT / "docs" / "MONITORING.md"
 METRICS = {f"ray_{each.name}": each for each in BROKER_METRICS + CLUSTER_METRICS}
 USE = re.compile(r"\b(ray_raftlog_\w+)(\{([^}]*)\})?")
 ALWAYS = {"cluster"}
@@ -135,7 +135,7 @@ def test_the_docs_name_every_event_and_no_other() -> None:
         for path in (ROOT / "raftlog").rglob("*.py")
         for name in re.findall(r'"([a-z]+_[a-z_]+)"', path.read_text())
     }
-    table = OPERATIONS.read_text().split("| event | |")[1].split("\n\n")[0]
+    table = MONITORING.read_text().split("| event | subject |")[1].split("\n\n")[0]
     documented = {
         name
         for row in table.splitlines()

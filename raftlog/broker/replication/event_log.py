@@ -1,6 +1,6 @@
 """Events that operators should know of, each a log line with a name and fields.
 
-The names are for machines and do not change; docs/OPERATIONS.md lists them.
+The names are for machines and do not change; docs/MONITORING.md lists them.
 """
 
 from __future__ import annotations

@@ -253,7 +253,7 @@ def _damaged(cluster: ClusterDescription, topics: Sequence[TopicDescription]) ->
                     "failing",
                     f"{topic.name}[{each.index}] cannot be written or read, because its replica on broker "
                     f"{broker} does not run ({fault})",
-                    "keep its data; docs/OPERATIONS.md says under *The only replica* how to go on",
+                    "keep its data; docs/FAILURES.md says under *The only replica* how to go on",
                 )
 
 
