@@ -36,7 +36,7 @@ def wait_for_leaders(log: raftlog.Log, without: int) -> None:
 
 def fill_disk(cluster: LocalCluster, broker_id: int) -> Callable[[], None]:
     """The broker's disk reports that it is full, until the returned function is called."""
-    disk = cluster._brokers[broker_id].store.disk
+    disk = cluster._brokers[broker_id].store._disk
 
     async def free_bytes() -> int:
         return FULL_DISK_FREE_BYTES
