@@ -48,8 +48,11 @@ nav:
   - docs/SERVE.md
   - docs/KAFKA_CLIENTS.md
   - docs/FROM_KAFKA.md
+  - docs/DEPLOY.md
+  - docs/CHANGE.md
+  - docs/FAILURES.md
+  - docs/MONITORING.md
   - docs/CONSOLE.md
-  - docs/OPERATIONS.md
   - docs/SECURITY.md
   - docs/ARCHIVE.md
   - docs/SEMANTICS.md
