@@ -28,7 +28,7 @@ COMMAND_LINE = re.compile(r"^(?:#     |\$ )(.*)|`(raftlog [^`]*)`", re.MULTILINE
 
 def commands(text: str) -> Iterator[list[str]]:
     """The arguments of each raftlog command that a text has somebody run."""
-    for line in COMMAND_LINE.finditer(text):
+    for line in COMMAND_LINE.finditer(re.sub(r"\\\n#?", "", text)):
         for found in RAFTLOG.finditer(line.group(1) or line.group(2)):
             yield shlex.split(found.group(1))
 
