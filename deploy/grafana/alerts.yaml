@@ -47,7 +47,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A broker of cluster {{ $labels.cluster }} does not answer"
-          runbook: docs/FAILURES.md#a-broker-or-node-is-down
+          runbook: docs/FAILURES.md#a-broker-or-node-is-down-or-has-died
           description: >-
             Look at its node, its process (`ray list actors`) and its log file.
       - alert: RaftlogControllerDown
