@@ -22,8 +22,9 @@ from tests.data.tables.lake_kit import Lake
 from tests.data.week_kit import as_expected, expected, week
 
 PARTITIONS = 3
-KILLS = (8, 13, 18)
-"""For each program that is killed, at which of its instants: one is before each commit, and one after."""
+KILLS = (9, 13, 18)
+"""For each program that is killed, at which of its instants: one is before each commit, and one after.
+The first one lives until all tables have the columns of Monday."""
 
 
 def lakes(folder: Path) -> list[tuple[Lake, dict[str, Any]]]:
