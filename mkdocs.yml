@@ -77,9 +77,9 @@ nav:
       - docs/reference/permissions.md
       - docs/reference/kafka.md
   - For contributors:
-      - docs/ARCHITECTURE.md
-      - docs/DIVERGENCE.md
-      - docs/FORMAT.md
-      - docs/LAYOUTS.md
-      - docs/REQUESTS.md
-      - docs/TESTING.md
+      - docs/contributing/ARCHITECTURE.md
+      - docs/contributing/DIVERGENCE.md
+      - docs/contributing/FORMAT.md
+      - docs/contributing/LAYOUTS.md
+      - docs/contributing/REQUESTS.md
+      - docs/contributing/TESTING.md

@@ -1,6 +1,6 @@
 """Deterministic simulation tests: whole raftlog clusters in virtual time, with injected faults.
 
-``python -m simulator --help`` runs them; docs/TESTING.md says what a run does and how to repeat one that has
+``python -m simulator --help`` runs them; docs/contributing/TESTING.md says what a run does and how to repeat one that has
 failed. Each module's docstring says what its part is for. Begin with ``workload`` (one run) and ``swarm``
 (what a seed draws). Then read
 

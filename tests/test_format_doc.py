@@ -1,4 +1,4 @@
-"""docs/FORMAT.md describes what brokers write and send: its tables are enough to read it."""
+"""docs/contributing/FORMAT.md describes what brokers write and send: its tables are enough to read it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from simulator.disk import SimDisk
 from tests.broker.partitions.test_compaction import Compacted
 from tests.test_layouts_doc import FILES, MACHINES, fields
 
-PAGE = (Path(__file__).parents[1] / "docs" / "FORMAT.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[1] / "docs" / "contributing" / "FORMAT.md").read_text(encoding="utf-8")
 LARGE = 100_000
 
 
@@ -59,7 +59,7 @@ def checked(data: bytes, magic: str, at: int = 0) -> tuple[bytes, int]:
 
 
 def decoded(data: bytes, name: str, magic: str, at: int = 0) -> tuple[list[Any], int]:
-    """The fields of a checked file, as docs/LAYOUTS.md lists them."""
+    """The fields of a checked file, as docs/contributing/LAYOUTS.md lists them."""
     body, end = checked(data, magic, at)
     values = msgspec.msgpack.decode(body)
     assert len(values) == len([*fields(FILES[name][1])])

@@ -1,4 +1,4 @@
-"""docs/LAYOUTS.md has the fields of everything that is stored or sent as a msgpack array.
+"""docs/contributing/LAYOUTS.md has the fields of everything that is stored or sent as a msgpack array.
 
 ``python -m tests.test_layouts_doc`` writes the page anew.
 """
@@ -31,7 +31,7 @@ from raftlog.storage.segments import index
 from raftlog.storage.volumes import compaction, volume_list
 from raftlog.storage.volumes.inputs import SealedSegment
 
-PAGE: Final = Path(__file__).parents[1] / "docs" / "LAYOUTS.md"
+PAGE: Final = Path(__file__).parents[1] / "docs" / "contributing" / "LAYOUTS.md"
 
 HEAD: Final = """\
 # Layouts

@@ -31,7 +31,7 @@ simulated cluster, set ``kafka_port`` in its config; ``broker.kafka.address`` is
 In a cluster on Ray, ``raftlog.start(kafka_port=9092)`` opens the ports.
 
 Clients and tools do not notice these differences from Kafka, but programs that write requests by hand may
-(docs/FROM_KAFKA.md has those that users notice, and docs/DIVERGENCE.md further ones):
+(docs/FROM_KAFKA.md has those that users notice, and docs/contributing/DIVERGENCE.md further ones):
 
 - Leader epochs begin at 1. 0 stands for "not known", as some clients written in Go mean it.
 - Produce: a duplicate of an older batch than the last five is DUPLICATE_SEQUENCE_NUMBER, which clients take

@@ -2,7 +2,7 @@
 replica.
 
 All replicas of a broker append to one journal, so one fdatasync serves them all (*group commit*). Committed
-entries are copied from memory to segment files in the background. docs/FORMAT.md, section "On disk",
+entries are copied from memory to segment files in the background. docs/contributing/FORMAT.md, section "On disk",
 describes every byte.
 
 Inside the package, imports run downwards only::

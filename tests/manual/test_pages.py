@@ -21,7 +21,6 @@ FOREIGN = re.compile(
 )
 
 
-@pytest.mark.xfail(strict=True, reason="the pages are not shortened yet")
 def test_the_pages_for_users_are_short():
     counts = Counter({manual.name_of(page): manual.words(manual.read(page)) for page in manual.for_users()})
     assert counts.total() < WORDS_MAX, counts

@@ -1,4 +1,4 @@
-"""docs/REQUESTS.md has a row for every request of both protocols, and the rows are true of the code.
+"""docs/contributing/REQUESTS.md has a row for every request of both protocols, and the rows are true of the code.
 
 Who adds a request, or a field that names somebody or an amount, answers the page's three questions there.
 """
@@ -30,7 +30,7 @@ from tests.kafka.kafka_kit import SimClient
 from tests.kafka.permission_table import values_of
 from tests.security.test_all_requests import GROUP, ID, NATIVE, Places
 
-PAGE = Path(__file__).parents[2] / "docs" / "REQUESTS.md"
+PAGE = Path(__file__).parents[2] / "docs" / "contributing" / "REQUESTS.md"
 IDENTITY = re.compile(
     r"(producer|transactional|member|group|instance|client|replica)_ids?|group_instance_id|groups(_names)?"
     r"|producer|worker|before|held|session|users?|principal(_name|_filter)?"
