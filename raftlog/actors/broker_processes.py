@@ -47,7 +47,7 @@ from raftlog.errors import (
     RaftlogError,
     RequestTimeout,
 )
-from raftlog.former_paths import add_first_path, keeps_path
+from raftlog.former_paths import add_first_path, keeps_path, reduce_as_released
 from raftlog.telemetry.logs import log_event
 from raftlog.version import software_version
 
@@ -106,6 +106,9 @@ class ClusterSpec(msgspec.Struct, frozen=True):
     cut: int | None = None
     moves_archive: bool = False
     waits_for: str = ""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduce_as_released(self, 12)
 
     def unlike(self, running: ClusterSpec, usual_dir: str) -> dict[str, object]:
         """The settings of a running cluster that differ from explicit settings of this one.

@@ -127,7 +127,7 @@ def start(options: StartOptions) -> Bootstrap:
     try:
         with waiting_for(lambda: _activity(actor) or f"Ray to start the brokers of cluster {name!r}"):
             if options.take_over and archive is not None and _activity(actor):
-                _call(actor, "take_over", archive, timeout=START_TIMEOUT_S)  # an earlier start may wait
+                _call(actor, "bootstrap", archive, timeout=START_TIMEOUT_S)  # an earlier start may wait
             bootstrap: Bootstrap = _call(actor, "bootstrap", timeout=START_TIMEOUT_S)
             running: ClusterSpec = _call(actor, "spec", timeout=START_TIMEOUT_S)
             origin: Origin = _call(actor, "origin", timeout=START_TIMEOUT_S)

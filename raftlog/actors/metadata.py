@@ -31,11 +31,8 @@ class MetadataHost:
 
         self._host = ClusterHost(spec)
 
-    async def bootstrap(self) -> Bootstrap:
-        return await self._host.bootstrap()
-
-    async def take_over(self, archive: str) -> None:
-        await self._host.take_over(archive)
+    async def bootstrap(self, take_over: str = "") -> Bootstrap:
+        return await self._host.bootstrap(take_over)
 
     async def spec(self) -> ClusterSpec:
         return await self._host.spec()

@@ -114,12 +114,18 @@ class ClusterHost:
 
     # -- methods for clients ---------------------------------------------------------------------------------
 
-    async def bootstrap(self) -> Bootstrap:
+    async def bootstrap(self, take_over: str = "") -> Bootstrap:
         """How to connect to the cluster, once all brokers that can run do.
+
+        Args:
+            take_over: an archive of which a later start says that no other cluster uses it: do not wait to be
+                sure.
 
         Raises:
             DataDirError, IncompatibleVersion, ConfigError: the cluster cannot be started.
         """
+        if take_over:
+            self._archive.stop_waiting(take_over)
         await asyncio.shield(self._started)
         return self._bootstrap()
 
@@ -129,10 +135,6 @@ class ClusterHost:
         addresses = tuple(info.address[1:] for _, info in self._processes.running.values())
         uses_tls = self._client is not None and self._client.connections.uses_tls
         return Bootstrap(plan.cluster_name, plan.cluster_id, plan.secret, addresses, uses_tls=uses_tls)
-
-    async def take_over(self, archive: str) -> None:
-        """A later start says that no other cluster uses this archive: do not wait to be sure."""
-        self._archive.stop_waiting(archive)
 
     async def spec(self) -> ClusterSpec:
         """The arguments with which the cluster was started, and what that waits for."""

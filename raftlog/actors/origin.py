@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
+
+from raftlog.former_paths import reduce_as_released
 
 
 class Origin(msgspec.Struct, frozen=True):
@@ -21,6 +25,9 @@ class Origin(msgspec.Struct, frozen=True):
     share: tuple[int, int] | None = None
     """(nodes with brokers, all nodes), if raftlog has chosen among them."""
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduce_as_released(self, 4)
+
     def __str__(self) -> str:
         how = "runs already" if self.how == "adopted" else self.how
         said = f"{how}, with its data in {self.data_dir}"
@@ -36,3 +43,6 @@ class Origin(msgspec.Struct, frozen=True):
         if self.others:
             said += f"; another cluster with that name has its data in {', '.join(self.others)}"
         return said
+
+
+Origin.__module__ = "raftlog.actors.metadata"  # where all releases find it when they unpickle one
