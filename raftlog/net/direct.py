@@ -20,6 +20,7 @@ from typing import Any
 from raftlog.net.network import RealNetwork, StreamProtocol, connecting
 from raftlog.net.tls import ClientTls
 
+_AGAIN_S = 0.01
 _LATER = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -37,7 +38,9 @@ class DirectTransport(asyncio.Transport):
         self._socket = connected
         self._protocol: asyncio.BufferedProtocol = protocol
         self._loop = asyncio.get_running_loop()
-        self._lock = RLock()  # a signal's handler may write, too
+        self._lock = RLock()
+        """A signal's handler may run amid a write, and write too, or wait for the loop. So the loop never
+        waits for this."""
         self._is_closing = False
         self._loop.add_reader(connected.fileno(), self._read)
         protocol.connection_made(self)
@@ -63,14 +66,17 @@ class DirectTransport(asyncio.Transport):
 
     def _read(self) -> None:
         while not self._is_closing:  # TLS may have read more than it has returned
+            if not self._lock.acquire(blocking=False):  # the loop calls this again
+                return
             try:
-                with self._lock:
-                    count = self._socket.recv_into(self._protocol.get_buffer(-1))
+                count = self._socket.recv_into(self._protocol.get_buffer(-1))
             except _LATER:
                 return
             except OSError as error:
                 self._end(error)
                 return
+            finally:
+                self._lock.release()
             if count:
                 self._protocol.buffer_updated(count)
             else:
@@ -83,11 +89,16 @@ class DirectTransport(asyncio.Transport):
                 self._loop.call_soon_threadsafe(self._lost, error)
 
     def _lost(self, error: Exception | None) -> None:
-        with self._lock:
-            if self._socket.fileno() < 0:  # two threads have ended it
-                return
-            self._loop.remove_reader(self._socket.fileno())
+        if self._socket.fileno() < 0:  # two threads have ended it
+            return
+        self._loop.remove_reader(self._socket.fileno())
+        if not self._lock.acquire(blocking=False):
+            self._loop.call_later(_AGAIN_S, self._lost, error)
+            return
+        try:
             self._socket.close()
+        finally:
+            self._lock.release()
         self._protocol.connection_lost(error)
 
     def close(self) -> None:

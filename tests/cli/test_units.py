@@ -51,7 +51,9 @@ def test_every_option_that_is_a_time_takes_units():
     assert (without, spans >= 5) == ([], True)
 
 
-@pytest.mark.parametrize("model", {*Settings.__subclasses__(), SecurityConfig, TaskQueueConfig}, ids=str)
+@pytest.mark.parametrize(
+    "model", sorted({*Settings.__subclasses__(), SecurityConfig, TaskQueueConfig}, key=str), ids=str
+)
 def test_every_setting_that_is_a_time_or_a_size_takes_units(model):
     for name, field in model.model_fields.items():
         if is_number(field.annotation) and name not in COUNTS:

@@ -115,7 +115,8 @@ class Marks:
                 return False
         done: dict[RpcConnection | None, list[tuple[int, int]]] = {}
         for each in _drain(self.done):
-            done.setdefault(connections.get(each.partition), []).append((each.partition, each.offset))
+            if not each.is_lost:  # else its offset may be another task's by now
+                done.setdefault(connections.get(each.partition), []).append((each.partition, each.offset))
         for connection, tasks in done.items():
             if connection is not None and connection is not own:
                 connection.send_directly(self._message(0, NO_TASK, tasks))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import pickle
 import subprocess
 import sys
@@ -17,6 +18,7 @@ import pytest
 from raftlog import aio
 from raftlog.broker.partitions import task_queues
 from raftlog.client.queue import taker
+from raftlog.client.queue.marks import Marks
 from raftlog.net.rpc_queues import NO_TASK, TakeTasksRequest, TaskMarks
 from raftlog.security.users import Client
 from raftlog.testing import LocalCluster
@@ -173,6 +175,19 @@ def test_marks_of_tasks_that_the_worker_does_not_have_leave_nothing(world):
     assert len(session.marks) <= task_queues._MARKS_MAX
     wait(world, 4)
     assert (held(world), world.finished(), session.marks, session.done) == ([], 0, {}, {})
+
+
+def test_a_task_that_was_lost_after_its_end_is_not_marked_as_done():
+    async def run():
+        sent = []
+        cluster = SimpleNamespace(runtime=SimpleNamespace(clock_s=float))
+        marks = Marks(cluster, SimpleNamespace(topic_id=b"t"), "workers", "w", print, bool)
+        marks._of_partition[0] = type("Connection", (), {"send_directly": sent.append})()
+        marks.done.extend(SimpleNamespace(partition=0, offset=each, is_lost=each == 1) for each in range(3))
+        assert marks.begin(SimpleNamespace(_safe_until=math.inf))
+        return sent
+
+    assert [each.done for each in asyncio.run(run())] == [[(0, 0), (0, 2)]]
 
 
 def test_marks_of_another_user_do_not_count(world):
