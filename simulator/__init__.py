@@ -1,8 +1,8 @@
 """Deterministic simulation tests: whole raftlog clusters in virtual time, with injected faults.
 
-``python -m simulator --help`` runs them; docs/contributing/TESTING.md says what a run does and how to repeat one that has
-failed. Each module's docstring says what its part is for. Begin with ``workload`` (one run) and ``swarm``
-(what a seed draws). Then read
+``python -m simulator --help`` runs them; docs/contributing/TESTING.md says what a run does and how to repeat
+one that has failed. Each module's docstring says what its part is for. Begin with ``workload`` (one run) and
+``swarm`` (what a seed draws). Then read
 
 - ``loop``, ``network`` with ``transport``, and ``disk`` with ``page_cache``: the simulated world, in which
   ``sim_cluster`` runs brokers;

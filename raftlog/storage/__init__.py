@@ -2,8 +2,8 @@
 replica.
 
 All replicas of a broker append to one journal, so one fdatasync serves them all (*group commit*). Committed
-entries are copied from memory to segment files in the background. docs/contributing/FORMAT.md, section "On disk",
-describes every byte.
+entries are copied from memory to segment files in the background. docs/contributing/FORMAT.md, section
+"On disk", describes every byte.
 
 Inside the package, imports run downwards only::
 

@@ -1,4 +1,4 @@
-"""docs/contributing/REQUESTS.md has a row for every request of both protocols, and the rows are true of the code.
+"""docs/contributing/REQUESTS.md has a row for every request of both protocols, and the rows are true.
 
 Who adds a request, or a field that names somebody or an amount, answers the page's three questions there.
 """

@@ -10,7 +10,8 @@ secret are no users, and may do everything.
 - A request that names a producer without its coordinator hearing of it has a ``claim``, which is confirmed
   first (``producer_claims``).
 
-``docs/contributing/REQUESTS.md`` says of each request whose identity it names, what its numbers cost and what it leaves.
+``docs/contributing/REQUESTS.md`` says of each request whose identity it names, what its numbers cost and
+what it leaves.
 """
 
 from __future__ import annotations
