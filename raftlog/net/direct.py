@@ -131,14 +131,16 @@ class DirectNetwork(RealNetwork):
         timeout: float,
         tls: ClientTls | None = None,
     ) -> tuple[asyncio.Transport, StreamProtocol]:
-        async with connecting(host, port, timeout):
-            options = {} if tls is None else await tls.options(host)
-            dial = asyncio.get_running_loop().run_in_executor(None, _dial, host, port, timeout, options)
-            try:
-                connected = await asyncio.shield(dial)
-            except asyncio.CancelledError:
-                dial.add_done_callback(_close_unwanted)
-                raise
+        loop = asyncio.get_running_loop()
+        with connecting(host, port):
+            async with asyncio.timeout(timeout):
+                options = {} if tls is None else await tls.options(host)
+                dial = loop.run_in_executor(None, _dial, host, port, timeout, options)
+                try:
+                    connected = await asyncio.shield(dial)
+                except asyncio.CancelledError:
+                    dial.add_done_callback(_close_unwanted)
+                    raise
         protocol = protocol_factory()
         assert isinstance(protocol, asyncio.BufferedProtocol)
         return DirectTransport(connected, protocol), protocol

@@ -11,8 +11,8 @@ import asyncio
 import random
 import ssl
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias
 
@@ -154,17 +154,18 @@ class RealNetwork:
         timeout: float,
         tls: ClientTls | None = None,
     ) -> tuple[asyncio.Transport, StreamProtocol]:
-        async with connecting(host, port, timeout):
-            options = {} if tls is None else await tls.options(host)
-            return await asyncio.get_running_loop().create_connection(protocol_factory, host, port, **options)
+        loop = asyncio.get_running_loop()
+        with connecting(host, port):
+            async with asyncio.timeout(timeout):
+                options = {} if tls is None else await tls.options(host)
+                return await loop.create_connection(protocol_factory, host, port, **options)
 
 
-@asynccontextmanager
-async def connecting(host: str, port: int, timeout: float) -> AsyncIterator[None]:
-    """Limit an attempt to connect, and raise its errors as :meth:`Network.connect` does."""
+@contextmanager
+def connecting(host: str, port: int) -> Iterator[None]:
+    """Raise the errors of an attempt to connect as :meth:`Network.connect` does."""
     try:
-        async with asyncio.timeout(timeout):
-            yield
+        yield
     except ssl.SSLCertVerificationError as error:
         raise untrusted(error, host, port) from error
     except (OSError, TimeoutError) as error:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Protocol, TypeVar
@@ -188,19 +188,19 @@ class ClusterClient:
         async with self.suggesting_topic(name):
             return await retry(look, random=self.runtime.random, deadline=deadline, retriable=worth_it)
 
-    @contextlib.asynccontextmanager
-    async def suggesting_topic(self, name: str) -> AsyncIterator[None]:
-        """If the block finds no topic of this name, let its error name the one that may have been meant."""
-        try:
-            yield
-        except UnknownTopic as error:
-            if self.suggestions is None:
-                raise
-            known = [each.name for each in self.cache.topics.values() if not each.internal]
-            remark = await self.suggestions.for_topic(name, known, self._list_topics)
-            if not remark:
-                raise
-            raise UnknownTopic(error.message + remark, **error.details) from None
+    def suggesting_topic(self, name: str) -> contextlib.AsyncExitStack:
+        """If the block finds no topic of this name, let its error name the one that may have been meant. This
+        is no asynchronous generator: none may begin while a loop ends, and delivers what is left."""
+
+        async def suggest(_kind: object, error: BaseException | None, _trace: object) -> None:
+            if isinstance(error, UnknownTopic) and self.suggestions is not None:
+                known = [each.name for each in self.cache.topics.values() if not each.internal]
+                if remark := await self.suggestions.for_topic(name, known, self._list_topics):
+                    raise UnknownTopic(error.message + remark, **error.details) from None
+
+        stack = contextlib.AsyncExitStack()
+        stack.push_async_exit(suggest)
+        return stack
 
     async def _list_topics(self) -> list[str]:
         """The cache does not learn of them: it would refresh them all from then on."""
