@@ -50,7 +50,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Of the tests on a real Ray, `make test` runs those of one file."""
+    """Of the tests on a real Ray, `make test` runs those of one file. It leaves out the long ones, too."""
+    long = set(Path(__file__).with_name("long.txt").read_text(encoding="utf-8").splitlines())
     for item in items:
-        if item.get_closest_marker("ray") and item.path != EVERYDAY:
+        if item.nodeid in long or (item.get_closest_marker("ray") and item.path != EVERYDAY):
             item.add_marker(pytest.mark.slow)
