@@ -124,7 +124,7 @@ def test_parse_start(text: str, start: Start) -> None:
     assert parse_start(text, NOW_MS) == start
 
 
-@pytest.mark.parametrize("text", ["", "nowhere", "1.5", "@", "-", "5w", "2013-13-01", "@" + 20 * "9"])
+@pytest.mark.parametrize("text", ["", "nowhere", "1.5", "@", "-", "5x", "2013-13-01", "@" + 20 * "9"])
 def test_parse_start_refuses(text: str) -> None:
     with pytest.raises(ConfigError, match="--from"):
         parse_start(text, NOW_MS)

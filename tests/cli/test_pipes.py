@@ -175,7 +175,9 @@ def test_from_beyond_the_end_waits_there(cluster: LocalCluster, run: Callable[..
             while not readable(process):
                 producer.send(topic, b"new").result(PATIENCE_S)
         assert int(process.stdout.readline()) >= 3
-        assert end(process) == (0, b"")
+        code, said = end(process)
+        assert code == 0
+        assert said == b"" or said.startswith(b"warning: --from 100 is an offset")  # unless 100 have come
 
 
 def readable(process: subprocess.Popen[bytes]) -> bool:

@@ -138,7 +138,7 @@ class _Nowhere:
 
 def test_the_limits_are_those_of_the_code():
     text = PAGE.read_text()
-    files = dict(re.findall(r"^\[([\w.]+)\]: \.\./(.*)\.py$", text, re.MULTILINE))
+    files = dict(re.findall(r"^\[([\w.]+)\]: \.\./\.\./(.*)\.py$", text, re.MULTILINE))
     limits = re.findall(r"\[([\d,]+) ?(\w*)\]\[([\w.]+)\]", text)
     assert {label for _, _, label in limits} == set(files)
     assert len(limits) == text.count("][")

@@ -270,7 +270,7 @@ def test_a_cluster_that_is_not_upgraded_says_so(monkeypatch: pytest.MonkeyPatch)
 def test_every_setting_says_from_which_level_on_topics_may_have_it() -> None:
     """A broker does not run a topic with a setting that it does not know. So none can be added to the levels
     at which released brokers run: a new setting has the level that its own release brings."""
-    surface = json.loads((ARCHIVES / "surface.json").read_text())
+    surface = json.loads((ARCHIVES / "surface-176b72e.json").read_text())
     first = {*surface["api"]["raftlog.config.TopicConfig"]["settings"]} & {*TopicConfig.model_fields}
     assert LEVELS.keys() == {*TopicConfig.model_fields, *TopicConfig.kafka_stored}
     assert {name for name, level in LEVELS.items() if level == 1} == first

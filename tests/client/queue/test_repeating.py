@@ -245,7 +245,7 @@ def test_wrong_schedules_are_refused():
     wrong = [
         (ConfigError, {}),
         (ConfigError, {"every": 5, "cron": "* * * * *"}),
-        *((ConfigError, {"every": each}) for each in (0, 0.5, True, "5", float("nan"), 1e300, 10**400)),
+        *((ConfigError, {"every": each}) for each in (0, 0.5, True, "often", float("nan"), 1e300, 10**400)),
         *((ConfigError, {"cron": each}) for each in ("", 5, "every day", "\ud800")),
         *((ConfigError, {"every": 5, "name": each}) for each in ("", "a\nb", "x" * 201, 7, "\ud800")),
         (ConfigError, {"every": 5, "missed": "never"}),
