@@ -68,7 +68,7 @@ def test_a_local_cluster_works_and_goes_on_after_a_kill(tmp_path: Path) -> None:
 
 @pytest.mark.ray
 def test_a_broker_on_ray(tmp_path: Path) -> None:
-    from ray_nodes import PATIENT, SECRET, keep_to_itself
+    from ray_nodes import LOOPBACK, PATIENT, SECRET, keep_to_itself
 
     program = """
 import ray, raftlog, sys
@@ -78,7 +78,7 @@ main(raftlog.start(brokers=1, data_dir=sys.argv[1], tls="auto", archive=sys.argv
 raftlog.shutdown()
 """
     with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as short:
-        environment = keep_to_itself(tmp_path / "home") | PATIENT | SECRET | {"RAY_TMPDIR": short}
+        environment = keep_to_itself(tmp_path / "home") | PATIENT | SECRET | LOOPBACK | {"RAY_TMPDIR": short}
         said = run(
             tmp_path, "-c", program, str(tmp_path / "data"), (tmp_path / "archive").as_uri(), **environment
         )

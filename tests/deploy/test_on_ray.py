@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from ray_nodes import BIN, PATIENT, SECRET, free_port, keep_to_itself, kill_tree, start_node
+from ray_nodes import BIN, LOOPBACK, PATIENT, SECRET, free_port, keep_to_itself, kill_tree, start_node
 from waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore")]
@@ -32,7 +32,7 @@ def ray_start(kind: str, port: int) -> list[str]:
     command = command.replace("$RAY_HEAD_IP", "127.0.0.1").replace("6379", str(port))
     program, *arguments = shlex.split(command)
     assert program == "~/raftlog-venv/bin/ray"
-    return [str(BIN / "ray"), *(each for each in arguments if not each.startswith("--autoscaling-config"))]
+    return [each for each in arguments if not each.startswith("--autoscaling-config")]
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
     """The environment of whoever uses the cluster, once that runs."""
     with tempfile.TemporaryDirectory(prefix="ray-") as sessions:  # a short path: there are sockets below it
         port, dashboard = free_port(), free_port()
-        settings = {**os.environ, **PATIENT, **SECRET, **keep_to_itself(tmp_path / "home")}
+        settings = {**os.environ, **PATIENT, **SECRET, **LOOPBACK, **keep_to_itself(tmp_path / "home")}
         head = ["--num-cpus=0", f"--temp-dir={sessions}", f"--dashboard-port={dashboard}"]
         nodes = []
         try:

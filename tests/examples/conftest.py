@@ -5,15 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from ray_nodes import keep_to_itself
+from ray_nodes import LOOPBACK, keep_to_itself
 
 
 @pytest.fixture(autouse=True)
 def nobody_outside(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their Ray asks and tells nobody outside this machine."""
+    """Their Ray asks, tells and listens to nobody outside this machine."""
     if request.node.get_closest_marker("ray") is not None:
         home: Path = tmp_path_factory.mktemp("home")
-        for name, value in keep_to_itself(home).items():
+        for name, value in (keep_to_itself(home) | LOOPBACK).items():
             monkeypatch.setenv(name, value)

@@ -23,6 +23,7 @@ from waiting import until
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     import ray
+    from ray._private import ray_constants
 
 import raftlog
 from raftlog.errors import RaftlogError
@@ -45,6 +46,15 @@ PATIENT = {
     "RAY_health_check_timeout_ms": "60000",  # of a node that is slow; one that has died refuses at once
 }
 SECRET = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "cd" * 32}
+LOOPBACK = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+"""Without it Ray replaces 127.0.0.1 by the machine's address, and listens there. Its clients need it, too."""
+_RAY_WITH_WORKERS = """
+import types
+from ray.scripts import scripts
+scripts.ray_constants = types.SimpleNamespace(**vars(scripts.ray_constants) | {"ENABLE_RAY_CLUSTER": True})
+scripts.main()
+"""
+"""The command ``ray``, which with LOOPBACK would refuse to start any node but the head."""
 
 
 def free_port() -> int:
@@ -123,12 +133,12 @@ def ray_of_all() -> contextlib.AbstractContextManager[object]:
 
 
 def start_node(
-    command: Sequence[str], output: Path, environment: Mapping[str, str]
+    arguments: Sequence[str], output: Path, environment: Mapping[str, str]
 ) -> tuple[subprocess.Popen[bytes], dict[str, int]]:
-    """Run ``ray start`` until the node's processes run.
+    """Run ``ray start`` at the loopback interface, until the node's processes run.
 
     Args:
-        command: with all that the node needs but the ports of its agents.
+        arguments: of ``ray``, with all that the node needs but the ports of its agents.
         output: file for what it prints.
         environment: of its processes.
 
@@ -146,7 +156,11 @@ def start_node(
         options = [*(f"--{name}={port}" for name, port in ports.items()), "--block", "--disable-usage-stats"]
         with output.open("wb") as said:
             node = subprocess.Popen(
-                [*command, *options], stdout=said, stderr=said, env=environment, start_new_session=True
+                [sys.executable, "-c", _RAY_WITH_WORKERS, *arguments, *options],
+                stdout=said,
+                stderr=said,
+                env={**environment, **LOOPBACK},
+                start_new_session=True,
             )
         try:
             until("the node runs", runs)
@@ -186,7 +200,8 @@ class RayNodes:
         self.address = f"127.0.0.1:{free_port()}"
         self.client_address = f"ray://127.0.0.1:{free_port()}"
         self.metrics_ports: dict[int, int] = {}
-        self.settings = {**SECRET, **PATIENT, **environment}
+        self.settings = {**SECRET, **PATIENT, **LOOPBACK, **environment}
+        ray_constants.ENABLE_RAY_CLUSTER = False  # LOOPBACK for this process, which has imported Ray
         self.environment = {**os.environ, **self.settings, "RAY_ADDRESS": self.address}
         self._cpus = cpus
         self._disks = disks
@@ -214,7 +229,6 @@ class RayNodes:
         on one machine get in each other's way."""
         self._nodes[number], ports = start_node(
             [
-                str(BIN / "ray"),
                 "start",
                 *([f"--address={self.address}"] if number else self._head),
                 "--node-ip-address=127.0.0.1",

@@ -159,7 +159,7 @@ def _ray_for_itself(home: Path) -> dict[str, str]:
     """The environment of the tests' Ray, which asks and tells nobody outside this machine."""
     sys.path.append(str(ROOT / "tests" / "ray"))
     nodes = importlib.import_module("ray_nodes")
-    return dict(nodes.keep_to_itself(home) | nodes.PATIENT | nodes.SECRET)
+    return dict(nodes.keep_to_itself(home) | nodes.PATIENT | nodes.SECRET | nodes.LOOPBACK)
 
 
 def _ray_for(python: str, age: str) -> str:
