@@ -12,9 +12,7 @@ from collections.abc import Sequence
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any, Final, TypeVar
-
-import msgspec
+from typing import Final, TypeVar
 
 MOVED: Final = {
     "raftlog.actors.hands": "raftlog.actors.broker_processes",
@@ -34,16 +32,6 @@ def keeps_path(cls: type[T]) -> type[T]:
     """Have a class pickled under the first path of its module, which ends with :func:`add_first_path`."""
     cls.__module__ = _first_path(cls.__module__)
     return cls
-
-
-def reduce_as_released(struct: msgspec.Struct, released: int) -> tuple[Any, ...]:
-    """For ``__reduce__``. Structs are pickled by position, and an earlier release knows only the first
-    ``released`` fields. So leave out the later ones as far as they have their defaults."""
-    values = list(msgspec.structs.astuple(struct))
-    usual = msgspec.structs.astuple(type(struct)(*values[:released]))
-    while len(values) > released and values[-1] == usual[len(values) - 1]:
-        values.pop()
-    return type(struct), tuple(values)
 
 
 def add_first_path(path: str) -> None:

@@ -47,7 +47,8 @@ from raftlog.errors import (
     RaftlogError,
     RequestTimeout,
 )
-from raftlog.former_paths import add_first_path, keeps_path, reduce_as_released
+from raftlog.former_paths import add_first_path, keeps_path
+from raftlog.growing_struct import GrowingStruct
 from raftlog.telemetry.logs import log_event
 from raftlog.version import software_version
 
@@ -67,7 +68,7 @@ _RESTORE_TIMEOUT_S: Final = 86_400.0
 
 
 @keeps_path
-class ClusterSpec(msgspec.Struct, frozen=True):
+class ClusterSpec(GrowingStruct, frozen=True):
     """The arguments of ``raftlog.start``.
 
     Args:
@@ -95,7 +96,7 @@ class ClusterSpec(msgspec.Struct, frozen=True):
     brokers: int | None
     data_dir: str
     ephemeral: bool = False
-    config: dict[str, object] = {}
+    config: dict[str, object] = msgspec.field(default_factory=dict)
     host: str | None = None
     brokers_per_node: int = 1
     replace_after_s: float = 30.0
@@ -107,8 +108,7 @@ class ClusterSpec(msgspec.Struct, frozen=True):
     moves_archive: bool = False
     waits_for: str = ""
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return reduce_as_released(self, 12)
+    _first_fields = 12
 
     def unlike(self, running: ClusterSpec, usual_dir: str) -> dict[str, object]:
         """The settings of a running cluster that differ from explicit settings of this one.

@@ -44,6 +44,7 @@ from raftlog.errors import (
     RaftlogError,
     RequestTimeout,
 )
+from raftlog.growing_struct import all_or_nothing
 from raftlog.kafka import check_installed
 from raftlog.raylets import check_sockets
 
@@ -123,7 +124,9 @@ def start(options: StartOptions) -> Bootstrap:
         cut=options.cut,
         moves_archive=options.move_archive is not None,
     )
-    actor = MetadataActor.options(**metadata_options(name)).remote(spec)
+    # A head with an earlier release must not start the cluster without these.
+    asked = all_or_nothing(spec) if spec.cut is not None or spec.moves_archive else spec
+    actor = MetadataActor.options(**metadata_options(name)).remote(asked)
     try:
         with waiting_for(lambda: _activity(actor) or f"Ray to start the brokers of cluster {name!r}"):
             if options.take_over and archive is not None and _activity(actor):

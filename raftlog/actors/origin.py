@@ -2,31 +2,28 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
-from raftlog.former_paths import reduce_as_released
+from raftlog.growing_struct import GrowingStruct
 
 
-class Origin(msgspec.Struct, frozen=True):
+class Origin(GrowingStruct, frozen=True):
     """How a cluster was started, and where its data are."""
 
     how: str
     """"founded", "recovered", "restored", or "adopted" if its brokers ran already."""
     data_dir: str
     """The data directory as it was given to every node."""
-    others: list[str] = []
+    others: list[str] = msgspec.field(default_factory=list)
     """Directories with data of other clusters with the same name."""
     is_emptied: bool = False
     """Whether it was founded where an earlier cluster with the same name had its data, which are gone."""
-    warnings: list[str] = []
+    warnings: list[str] = msgspec.field(default_factory=list)
     """What its archive lacked, or why it runs without that."""
     share: tuple[int, int] | None = None
     """(nodes with brokers, all nodes), if raftlog has chosen among them."""
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return reduce_as_released(self, 4)
+    _first_fields = 4
 
     def __str__(self) -> str:
         how = "runs already" if self.how == "adopted" else self.how

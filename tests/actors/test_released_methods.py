@@ -4,14 +4,10 @@ arguments."""
 
 from __future__ import annotations
 
-import pickle
-
 import pytest
 
 from raftlog.actors.broker import BrokerHost
-from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.metadata import MetadataHost
-from raftlog.actors.origin import Origin
 
 RELEASED = {
     BrokerHost: "_disk found restore archive had_archive keep_clients_out save_groups has_data start "
@@ -29,16 +25,3 @@ def test_the_metadata_actor_has_no_method_that_old_programs_lack():
     assert {name for name in vars(MetadataHost) if not name.startswith("_")} == set(
         RELEASED[MetadataHost].split()
     )
-
-
-def test_old_programs_can_unpickle_what_a_start_returns():
-    spec, origin = ClusterSpec("default", None, "/data", take_over=True), Origin("adopted", "/data")
-    assert [len(each.__reduce__()[1]) for each in (spec, origin)] == [12, 4]
-    assert b"raftlog.actors.metadata" in pickle.dumps(origin)
-    for each in (
-        spec,
-        origin,
-        ClusterSpec("a", 3, "/d", waits_for="x"),
-        Origin("founded", "/d", share=(1, 2)),
-    ):
-        assert pickle.loads(pickle.dumps(each)) == each

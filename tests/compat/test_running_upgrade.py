@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
+from earlier_code import LAST_RELEASE, ROOT, code_of
 from waiting import PATIENCE_S, until
 
 from raftlog.client.cluster.cluster_client import Bootstrap
@@ -22,9 +23,7 @@ from raftlog.state.metadata import FEATURE_LEVEL_MAX
 from tests.archive.s3_servers import free_port
 from tests.data.archive_kit import read_archive
 
-ROOT = Path(__file__).parents[2]
-BEFORE = {"0.1.0": "a711ed59", "an earlier build": "f9fe226"}
-"""Commits. The release before this one has to be among them."""
+BEFORE = {"the last release": LAST_RELEASE, "an earlier build": "f9fe226"}
 BROKERS = 3
 FOUND = """
 import asyncio, msgspec, sys
@@ -112,14 +111,7 @@ def is_level(log: Log) -> bool:
 @pytest.fixture(scope="module", params=BEFORE.values(), ids=BEFORE)
 def before(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The code of that release."""
-    folder = tmp_path_factory.mktemp("before")
-    packed = subprocess.run(
-        ["git", "-C", ROOT, "archive", request.param, "raftlog"], capture_output=True, check=False
-    )
-    if packed.returncode:
-        pytest.skip(f"this clone does not have commit {request.param}")
-    subprocess.run(["tar", "-x", "-C", folder], input=packed.stdout, check=True)
-    return folder
+    return code_of(request.param, tmp_path_factory.mktemp("before"))
 
 
 @pytest.mark.slow
@@ -154,7 +146,7 @@ def test_it_loses_nothing_and_is_in_the_archive(before: Path, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("before", [BEFORE["0.1.0"]], indirect=True)
+@pytest.mark.parametrize("before", [LAST_RELEASE], indirect=True)
 def test_the_archive_of_that_release_is_read_and_continued(before: Path, tmp_path: Path) -> None:
     cluster, archive = Upgraded(tmp_path / "data", before), (tmp_path / "archive").as_uri()
     sent: list[bytes] = []
@@ -184,7 +176,7 @@ def test_the_archive_of_that_release_is_read_and_continued(before: Path, tmp_pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("before", [BEFORE["0.1.0"]], indirect=True)
+@pytest.mark.parametrize("before", [LAST_RELEASE], indirect=True)
 def test_a_program_for_that_release_runs_with_both(before: Path) -> None:
     for code in (before, ROOT):
         with program(code, str(ROOT / "tests/compat/programs/for_0_1_0.py"), "--without-ray") as running:

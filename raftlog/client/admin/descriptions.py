@@ -54,6 +54,8 @@ class PartitionDescription(Description, frozen=True):
     replica_states: list[ReplicaDescription] = []
     """How each of ``replicas`` is, how far behind, and why; after them those that join or leave and lag."""
 
+    _first_fields = 14
+
 
 class TopicDescription(Description, frozen=True):
     """One topic."""
@@ -116,6 +118,8 @@ class BrokerDescription(Description, frozen=True):
     settings: dict[str, Any] | None = None
     """Those of BrokerConfig that were set explicitly; None: the broker does not answer, is too old to say, or
     the user may not describe the cluster's configs."""
+
+    _first_fields = 16
 
 
 class MemberDescription(Description, frozen=True):
@@ -205,6 +209,8 @@ class ClusterDescription(Description, frozen=True):
     controller_silent_s: int | None = None
     """Seconds since the controller, which runs in the metadata actor, last asked a broker anything. It does
     so every few seconds. None: no broker can say."""
+
+    _first_fields = 5
 
 
 def describe_partitions(

@@ -72,6 +72,8 @@ class QueueDescription(Description, frozen=True):
     until their leader has read them. None: that leader does not answer or runs an older release, or the user
     may not see the letters."""
 
+    _first_fields = 11
+
     @property
     def size(self) -> int:
         """Tasks that are not finished."""

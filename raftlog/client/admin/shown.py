@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raftlog import units
+from raftlog.growing_struct import GrowingStruct
 from raftlog.telemetry.visible import visible
 
 ROWS_MAX: Final = 50
@@ -20,7 +21,7 @@ _MOMENTS: Final = ("due_ms", "expires_ms", "last_ms", "next_ms", "start_ms", "ti
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-class Description(msgspec.Struct, frozen=True):
+class Description(GrowingStruct, frozen=True):
     """Base of what describes a part of a cluster. IPython and notebooks show its fields in a table, and each
     list of further descriptions in another. Fields that are empty are left out there."""
 

@@ -1,0 +1,25 @@
+"""The code of earlier releases, out of git."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tools.release.installs import BEFORE
+
+ROOT = Path(__file__).parents[2]
+LAST_RELEASE = BEFORE
+
+
+def code_of(commit: str, folder: Path) -> Path:
+    """Unpack the package into a folder, and return that for PYTHONPATH."""
+    packed = subprocess.run(
+        ["git", "-C", ROOT, "archive", commit, "raftlog"], capture_output=True, check=False
+    )
+    if packed.returncode:
+        pytest.skip(f"this clone does not have commit {commit}")
+    folder.mkdir(exist_ok=True)
+    subprocess.run(["tar", "-x", "-C", folder], input=packed.stdout, check=True)
+    return folder

@@ -1,0 +1,40 @@
+"""Programs of the last release open what actors and tasks of this one return."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import subprocess
+import sys
+
+from earlier_code import LAST_RELEASE, code_of
+
+from raftlog.actors.broker_processes import ClusterSpec
+from raftlog.actors.origin import Origin
+from raftlog.testing import LocalCluster
+
+OPEN = "import pickle, sys; print(*(type(each).__name__ for each in pickle.load(sys.stdin.buffer)))"
+
+
+def test_answers_and_descriptions_with_fields_that_it_lacks(tmp_path):
+    with LocalCluster(brokers=1) as cluster:
+        log = cluster.log
+        log.create_topic("t", partitions=1)
+        with log.queue("t") as queue:
+            queue.put(b"task")
+            queue.take(timeout=600)
+            answers = [
+                ClusterSpec("default", None, "/data", cut=3, waits_for="the archive"),
+                Origin("restored", "/data", warnings=["it lacks a cut"], share=(30, 100)),
+                log.describe_cluster(),
+                log.describe_topic("t"),
+                *log.describe_queues(),
+            ]
+    pickled = pickle.dumps(answers)
+    assert pickle.loads(pickled) == answers
+    environment = {**os.environ, "PYTHONPATH": str(code_of(LAST_RELEASE, tmp_path))}
+    opened = subprocess.run(
+        [sys.executable, "-c", OPEN], input=pickled, capture_output=True, cwd=tmp_path, env=environment
+    )
+    assert opened.stdout.decode().split() == [type(each).__name__ for each in answers], opened.stderr
+    assert len(answers) == 5

@@ -1,0 +1,106 @@
+"""A cluster of the last release is upgraded node by node on a real Ray, by the steps in docs/CHANGE.md."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from pathlib import Path
+
+import pytest
+from earlier_code import LAST_RELEASE, ROOT, code_of
+from ray_nodes import RayNodes
+from waiting import until
+
+from raftlog.state.metadata import FEATURE_LEVEL_MAX
+
+pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore")]
+
+WORKERS = (1, 2, 3)
+DATA = ("--data-dir", "$RAFTLOG_DISK/data")
+
+
+class Upgrade:
+    """A Ray whose head has fault tolerance, and its operator, who has both releases."""
+
+    def __init__(self, folder: Path, sessions: str) -> None:
+        self.old = str(code_of(LAST_RELEASE, folder / "old"))
+        self.new = str(ROOT)
+        self.written: list[int] = []
+        self._sessions = sessions
+        storage = {
+            "RAY_gcs_storage": "rocksdb",
+            "RAY_gcs_storage_path": str(folder / "gcs"),
+            "RAY_gcs_rpc_server_reconnect_timeout_s": "600",
+        }
+        self.nodes = RayNodes(folder, sessions, 1, cpus=0, PYTHONPATH=self.old, **storage)
+
+    def start(self, node: int, release: str) -> None:
+        self.nodes.settings["PYTHONPATH"] = release
+        if node == 0:  # by this note, Ray would think that a head runs
+            Path(self._sessions, "ray_current_cluster").unlink()
+        self.nodes.start(node, f"--num-cpus={min(node, 1)}")
+
+    def of(self, release: str) -> RayNodes:
+        """For the next command."""
+        self.nodes.environment["PYTHONPATH"] = release
+        return self.nodes
+
+    def write(self, release: str) -> None:
+        numbers = range(len(self.written), len(self.written) + 50)
+        self.of(release).raftlog("produce", "orders", input="".join(f"{each}\n" for each in numbers))
+        self.written += numbers
+
+    def until_healthy(self) -> None:
+        until("all is healthy", lambda: self.of(self.new).run("raftlog", "health").returncode == 0)
+
+
+def test_programs_of_both_releases_go_on(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # Ray's processes would import the package in the current folder
+    with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as sessions:
+        upgrade = Upgrade(tmp_path, sessions)
+        try:
+            _upgrade(upgrade, (tmp_path / "archive").as_uri())
+            _start_from_a_cut(upgrade, (tmp_path / "archive").as_uri())
+        finally:
+            upgrade.nodes.kill()
+
+
+def _upgrade(upgrade: Upgrade, archive: str) -> None:
+    old, new, of = upgrade.old, upgrade.new, upgrade.of
+    assert of(old).run("python", "-c", "import raftlog; print(raftlog.__file__)").stdout.startswith(old)
+    for node in WORKERS:
+        upgrade.start(node, old)
+    started = of(old).raftlog("start", *DATA, "--archive", archive, "--replace-after", "600")
+    assert started.count("alive") == len(WORKERS)
+    of(old).raftlog("topics", "create", "orders", "-p", "3", "-r", "3")
+    upgrade.write(old)
+
+    upgrade.nodes.kill(0)
+    upgrade.start(0, new)
+    until("the metadata actor is back", lambda: of(old).run("raftlog", "rebalance").returncode == 0)
+    for release in (old, new):
+        assert "runs already" in of(release).raftlog("start", *DATA)
+        upgrade.write(release)
+    for node in WORKERS:
+        assert of(new).run("raftlog", "upgrade").stdout.count(f"level {FEATURE_LEVEL_MAX}") == 0
+        upgrade.nodes.kill(node)
+        upgrade.write(old)
+        upgrade.start(node, new)
+        upgrade.until_healthy()
+    assert f"feature level {FEATURE_LEVEL_MAX}" in of(new).raftlog("upgrade")
+    upgrade.write(old)
+    assert of(old).values("orders") == of(new).values("orders") == upgrade.written
+    of(old).raftlog("shutdown")
+    assert of(old).raftlog("start", *DATA).count("alive") == len(WORKERS)
+    assert of(old).values("orders") == upgrade.written
+
+
+def _start_from_a_cut(upgrade: Upgrade, archive: str) -> None:
+    """With an argument that the old release does not have."""
+    old, new, of = upgrade.old, upgrade.new, upgrade.of
+    of(new).raftlog("shutdown")
+    cut = max(each["number"] for each in json.loads(of(new).raftlog("archive", "cuts", archive, "--json")))
+    of(new).raftlog("start", "--data-dir", "$RAFTLOG_DISK/other", "--archive", archive, "--cut", str(cut))
+    assert "runs already" in of(old).raftlog("start")
+    assert of(old).values("orders") == upgrade.written
+    of(old).raftlog("shutdown")
