@@ -16,18 +16,22 @@ import pickle
 import re
 import subprocess
 import sys
+import textwrap
 import tomllib
 from collections.abc import Iterator
+from dataclasses import is_dataclass
 from enum import EnumType
 from functools import cache
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
+from unittest.mock import Mock
 
 import typer
 from pydantic import TypeAdapter
 from pydantic.errors import PydanticInvalidForJsonSchema
 
 from raftlog.config import Settings
+from raftlog.environment import Environment
 from raftlog.errors import RaftlogError
 from raftlog.telemetry import catalogue
 
@@ -53,6 +57,10 @@ RETURNED = "returned "
 """Begins the name of a class that programs get, and do not import. It may move to another module."""
 OPAQUE = ("Bootstrap", "Connection", "MemberIdentity")
 """Classes that programs only pass on."""
+UNNAMED = {"Console": "raftlog.console.server", "TaskQueueConfig": "raftlog.serve.settings"}
+"""Classes that no annotation leads to: of ``raftlog.console()``, and of Serve's ``adapter_config``."""
+PROTOCOLS = re.compile(r"__(a?(enter|exit|iter|next)|await|bool|call|contains|getitem|len)__")
+"""Methods that programs use by syntax."""
 
 
 def surface() -> dict[str, Any]:
@@ -62,9 +70,17 @@ def surface() -> dict[str, Any]:
     return {
         "api": {name: described(each) for name, each in by_name().items()},
         "commands": dict(commands(command_line())),
-        "fixtures": {name: {} for name in vars(plugin) if name.startswith("raftlog_")},
+        "fixtures": {name: {} for name, each in vars(plugin).items() if "Fixture" in type(each).__name__},
+        "variables": {name: {} for name in variables()},
         "metrics": {each.name: {"kind": each.kind.value, "tags": list(each.tags)} for each in metrics},
     }
+
+
+def variables() -> list[str]:
+    """Those of the environment that are read."""
+    environ = Mock(**{"get.return_value": None})
+    Environment.read(environ)
+    return [call.args[0] for call in environ.get.call_args_list]
 
 
 def api() -> Iterator[tuple[str, Any]]:
@@ -74,13 +90,17 @@ def api() -> Iterator[tuple[str, Any]]:
         module = importlib.import_module(module_name)
         listed = FIRST_PATHS.get(module_name) or getattr(module, "__all__", None) or own_names(module)
         named += [(f"{module_name}.{name}", getattr(module, name)) for name in listed]
+    named += [(RETURNED + name, getattr(importlib.import_module(at), name)) for name, at in UNNAMED.items()]
     seen = {each for _, each in named if inspect.isclass(each)}
     for name, each in named:  # it grows meanwhile
         yield name, each
         if inspect.isclass(each) and not (issubclass(each, RaftlogError) and each is not RaftlogError):
-            fields = getattr(each, "__dataclass_fields__", {})
-            members = sorted(one for one in {*dir(each), *fields} - hidden(each) if one[0] != "_")
-            yield from ((f"{name}.{one}", inspect.getattr_static(each, one, None)) for one in members)
+            members = members_of(each)
+            for one in members:  # nobody names the arguments of a protocol's method
+                yield (
+                    f"{name}.{one}",
+                    None if PROTOCOLS.match(one) else inspect.getattr_static(each, one, None),
+                )
             givers = [each, *(inspect.getattr_static(each, one, None) for one in members)]
         else:
             givers = [each]
@@ -133,9 +153,21 @@ def own_names(module: Any) -> list[str]:
     ]
 
 
-def hidden(cls: type) -> set[str]:
-    """Members that are other libraries' (pydantic's, say)."""
-    return {name for base in cls.__mro__ if not base.__module__.startswith("raftlog") for name in vars(base)}
+def members_of(cls: type) -> list[str]:
+    """What a class or its instances have from us, and not from other libraries."""
+    found = set(getattr(cls, "__dataclass_fields__", {}))
+    for base in (each for each in cls.__mro__ if each.__module__.startswith("raftlog")):
+        found |= {
+            name for name in vars(base) if not (name.startswith("model_") and issubclass(cls, Settings))
+        }
+        if inspect.isfunction(begin := vars(base).get("__init__")) and not is_dataclass(base):
+            nodes = ast.walk(ast.parse(textwrap.dedent(inspect.getsource(begin))))
+            found |= {
+                node.attr
+                for node in nodes
+                if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+            }
+    return sorted(name for name in found if name[0] != "_" or PROTOCOLS.match(name))
 
 
 def described(each: Any) -> dict[str, Any]:
@@ -190,11 +222,13 @@ def settings(cls: type[Settings]) -> dict[str, Any]:
 
 
 def named_values(schema: dict[str, Any]) -> list[Any]:
-    """Those that a JSON schema names."""
+    """Those that a JSON schema names, and large ones where it has no limit."""
     found = [schema[word] for word in ("const", "minimum", "maximum") if word in schema]
     found += schema.get("enum", [])
     for other in schema.get("anyOf", []):
         found += named_values(other)
+    if schema.get("type") in ("integer", "number") and "maximum" not in schema:
+        found += [10**3, 10**6, 10**12]
     return found
 
 
@@ -221,6 +255,10 @@ def commands(command: Any, path: str = "raftlog") -> Iterator[tuple[str, Any]]:
         taken = {"required": each.required, "nargs": each.nargs, "multiple": getattr(each, "multiple", False)}
         if choices := choices_of(hints.get(each.name)):
             taken["choices"] = choices
+        if each.envvar:
+            taken["variable"] = each.envvar
+        if each.param_type_name == "argument":
+            taken["name"] = each.name
         if each.param_type_name == "option":
             taken |= {"names": sorted([*each.opts, *each.secondary_opts]), "flag": each.is_flag}
             taken |= {"default": None if callable(each.default) else shown(each.default)}
@@ -253,8 +291,10 @@ def path_of(version: str) -> Path:
 
 def write_down(version: str) -> None:
     """Write the file of a version that is not released yet."""
+    from tools.release.earlier import RELEASES
+
     tag = subprocess.run(["git", "-C", HERE, "tag", "--list", f"v{version}"], capture_output=True, check=True)
-    if tag.stdout:
+    if tag.stdout or version in RELEASES:
         sys.exit(f"{version} is released, so its file stays as it is: raise the version in pyproject.toml")
     lines = [
         f" {json.dumps(part)}: {{\n"

@@ -55,6 +55,12 @@ def test_all_can_be_used_as_before(release: str, today: dict[str, Any]) -> None:
     ("path", "problem"),
     [
         (("api", "raftlog.Queue.put"), "raftlog.Queue.put is gone"),
+        (("api", "raftlog.Producer.__enter__"), "raftlog.Producer.__enter__ is gone"),
+        (("api", "raftlog.RaftlogError.details"), "raftlog.RaftlogError.details is gone"),
+        (("api", "raftlog.serve.TaskQueue.enqueue_task_sync"), "enqueue_task_sync is gone"),
+        (("api", "returned Console.url"), "Console.url is gone"),
+        (("api", "returned TaskQueueConfig", "settings", "track_started"), "track_started is gone"),
+        (("variables", "RAFTLOG_SERVERS"), "RAFTLOG_SERVERS is gone"),
         (("api", "raftlog.serve.Backlog"), "raftlog.serve.Backlog is gone"),
         (("api", "returned TaskDescription.failed"), "returned TaskDescription.failed is gone"),
         (("api", "raftlog.start", "arguments", 2), "raftlog.start(data_dir): was"),
@@ -76,6 +82,14 @@ def test_what_is_taken_away_is_seen_and_what_is_added_passes(
     assert any(problem in each for each in broken(today, less))
     if "arguments" not in path:  # one that is added amid the others moves them
         assert broken(less, today) == []
+
+
+def test_arguments_that_change_places_are_seen(today: dict[str, Any]) -> None:
+    swapped = copy.deepcopy(today["commands"])
+    swapped["raftlog groups reset"]["argument"].reverse()
+    assert "raftlog groups reset takes its arguments in another order" in broken_commands(
+        today["commands"], swapped
+    )
 
 
 @pytest.mark.parametrize(("name", "data"), PICKLES.values(), ids=PICKLES)
@@ -186,6 +200,9 @@ def broken_commands(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
         was, now = old[name], new[name]
         if not all(map(takes_the_same, was["argument"], now["argument"] + [{}] * len(was["argument"]))):
             found.append(f"{name} takes other arguments")
+        before, places = ([each.get("name") for each in one["argument"]] for one in (was, now))
+        if any(each and each in places and places.index(each) != at for at, each in enumerate(before)):
+            found.append(f"{name} takes its arguments in another order")
         found += [
             f"{name} needs more" for each in now["argument"][len(was["argument"]) :] if each["required"]
         ]
@@ -208,7 +225,8 @@ def takes_the_same(was: dict[str, Any], now: dict[str, Any]) -> bool:
         all(now.get(each) == was.get(each) for each in ("nargs", "multiple", "flag", "default"))
         and now["required"] <= was["required"]
         and {*was.get("names", ())} <= {*now.get("names", ())}
-        and ("choices" not in now or {*was.get("choices", ())} <= {*now["choices"]})
+        and was.get("variable") in (None, now.get("variable"))
+        and ("choices" not in now or ("choices" in was and {*was["choices"]} <= {*now["choices"]}))
     )
 
 
