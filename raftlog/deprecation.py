@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import sys
 import warnings
+from typing import Final
+
+_NOT_THE_USERS: Final = ("raftlog", "pydantic", "typer", "click")
+"""Packages whose frames lie between a user's line and a deprecated name, setting or flag."""
 
 
 def warn_deprecated(what: str, *, since: str, instead: str) -> None:
@@ -18,7 +22,7 @@ def warn_deprecated(what: str, *, since: str, instead: str) -> None:
         instead: what to use.
     """
     level, frame = 1, sys._getframe()
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "raftlog":
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_USERS:
         level, frame = level + 1, frame.f_back
     last = int(since.partition(".")[0]) + 1
     text = f"raftlog: {what} is deprecated since {since}, and may go in {last}.0: use {instead}"

@@ -34,11 +34,14 @@ def keep_probing(transport: asyncio.BaseTransport) -> None:
 
 
 def is_reachable(transport: asyncio.BaseTransport) -> bool:
-    """Whether the other machine has answered a probe lately. False if nobody knows, as in simulations and
-    outside of Linux."""
+    """Whether the other machine has answered a probe lately. False if nobody knows, as in simulations.
+    Outside of Linux that is known only of this machine itself."""
     peer = transport.get_extra_info("socket")
-    if peer is None or not hasattr(socket, "TCP_INFO"):
+    if peer is None:
         return False
+    if not hasattr(socket, "TCP_INFO"):
+        here, there = map(transport.get_extra_info, ("sockname", "peername"))
+        return bool(here and there and here[0] == there[0])
     try:
         info = peer.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_ACKNOWLEDGED_AT + 4)
         (silent_ms,) = _LAST_ACKNOWLEDGED.unpack_from(info, _LAST_ACKNOWLEDGED_AT)

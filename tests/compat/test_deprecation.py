@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import Annotated
 
 import pytest
+from pydantic import AfterValidator, TypeAdapter
 
 import raftlog
 from raftlog.deprecation import warn_deprecated
@@ -17,6 +19,14 @@ def test_the_warning_names_the_line_of_the_user() -> None:
     with pytest.warns(FutureWarning) as caught:
         inside["older"]()
     assert str(caught[0].message) == "raftlog: `old` is deprecated since 1.2, and may go in 2.0: use `new`"
+    assert caught[0].filename == __file__
+
+
+def test_also_for_a_setting() -> None:
+    inside = {"__name__": "raftlog.config", "warn": warn_deprecated}
+    exec("def old(value): warn('`old`', since='1.2', instead='`new`')", inside)
+    with pytest.warns(FutureWarning) as caught:
+        TypeAdapter(Annotated[int, AfterValidator(inside["old"])]).validate_python(1)
     assert caught[0].filename == __file__
 
 

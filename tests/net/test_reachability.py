@@ -14,7 +14,13 @@ from raftlog.net.reachability import is_reachable, keep_probing
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-def test_a_process_that_reads_nothing_is_reachable() -> None:
+@pytest.mark.parametrize("as_on_macos", [False, True])
+def test_a_process_that_reads_nothing_is_reachable(
+    as_on_macos: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if as_on_macos:
+        monkeypatch.delattr(socket, "TCP_INFO")
+
     async def look() -> None:
         loop = asyncio.get_running_loop()
         accepted: asyncio.Future[asyncio.BaseTransport] = loop.create_future()
