@@ -39,7 +39,7 @@ WORKERS := -n $(shell n=$$(($$(nproc) * 3 / 2)); echo $$((n < 8 ? n : 8)))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all lowest fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world jepsen surface packages installs release format bench bench-full bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all lowest fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world jepsen surface packages installs release-needs release format bench bench-full bench-check screenshots constraints clean
 
 help:  ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -188,7 +188,7 @@ jepsen: $(READY)  ## Jepsen's clients and checker on Kafka's port: plain, with t
 	@$(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS)) --transactions --world --seed $(SEED)
 
 surface: $(READY)  ## Write down the API, commands and metrics of this version, which later ones have to keep
-	@$(BIN)/python tests/compat/surface.py
+	@PYTHONPATH=. $(BIN)/python tests/compat/surface.py
 
 packages: $(READY)  ## The wheel and the sdist of the last commit, checked, in dist (URL=)
 	$(SAY) "wheel and sdist"
@@ -200,8 +200,15 @@ installs: packages  ## Install them and the git URL with each Python and the old
 	$(SAY) "new environments"
 	@set -f; $(STEP) installs $(ROWS)
 
+release-needs: $(BENCH)
+	@$(STEP) needs
+ifeq ($(JEPSEN),yes)
+	@$(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS)) --prepare
+endif
+
 release: surface  ## All tests, the figures, the packages and a tag; publishes nothing (URL=)
 	@$(STEP) check --url "$$URL"
+	@$(MAKE) --no-print-directory release-needs
 	@$(MAKE) --no-print-directory test-all
 	@$(MAKE) --no-print-directory bench-check
 	@$(MAKE) --no-print-directory bench-full

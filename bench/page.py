@@ -96,6 +96,23 @@ def fill(text: str, results: Results) -> str:
 # -- parts ---------------------------------------------------------------------------------------------------
 
 
+def headline(results: Results) -> str:
+    """The figures of the README's first paragraph about them."""
+    latency = metric(results, "latency-100", "raftlog", "p50_ms")
+    written, read = (metric(results, work, "raftlog", "records_per_s") for work in ("batch-100", "consume"))
+    failover = script("failover")
+    if not (latency and written and read and failover):
+        return "Not measured."
+    return (
+        "With records of 100 bytes, where the client and three brokers share "
+        f"{results['latency-100']['machine']['cores']} cores:\n"
+        f"`send` is acknowledged after {latency['median']:.2f} ms, `send_batch` writes "
+        f"{written['median'] / 1e6:.1f} million records a second, and a consumer reads "
+        f"{read['median'] / 1e6:.1f} million.\nWhen a leader's broker is killed, the next write is "
+        f"acknowledged after {failover['failover']['all']['p50_ms']:.0f} ms."
+    )
+
+
 def side_by_side(results: Results) -> str:
     """What contenders reach in works that users compare: medians."""
     rows = []
@@ -427,6 +444,7 @@ PARTS: Final[dict[str, Callable[[Results], str]]] = {
     "elastic": elastic_table,
     "failover": failover_table,
     **KAFKA_PARTS,
+    "headline": headline,
     "idle": idle_text,
     "machine": machine_text,
     "p99": tails,

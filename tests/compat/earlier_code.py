@@ -7,10 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.release.installs import BEFORE
-
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = BEFORE
 
 
 def code_of(commit: str, folder: Path) -> Path:

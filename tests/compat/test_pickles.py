@@ -7,11 +7,12 @@ import pickle
 import subprocess
 import sys
 
-from earlier_code import LAST_RELEASE, code_of
+from earlier_code import code_of
 
 from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.origin import Origin
 from raftlog.testing import LocalCluster
+from tools.release.earlier import LAST_RELEASE
 
 OPEN = "import pickle, sys; print(*(type(each).__name__ for each in pickle.load(sys.stdin.buffer)))"
 

@@ -73,6 +73,10 @@ def test_it_ends_with_a_tag_or_with_nothing(tmp_path: Path) -> None:
             command, cwd=clone, env=environment, capture_output=True, text=True, check=False
         )
 
+    def step(name: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "tools.release", name]
+        return subprocess.run(command, cwd=clone, env=environment, capture_output=True, text=True)
+
     for name in git("ls-files", folder=ROOT).splitlines():
         (clone / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, clone / name, follow_symlinks=False)
@@ -90,10 +94,31 @@ def test_it_ends_with_a_tag_or_with_nothing(tmp_path: Path) -> None:
 
     assert release("FAILING=test-all").returncode
     assert git("tag") == ""
+    assert "no packages" in step("tag").stderr
+    (clone / "docs/notes.md").write_text("written meanwhile")
+    assert "docs/notes.md" in step("figures").stderr
+    git("add", "--all")
+    git("commit", "--quiet", "--message", "Meanwhile")
+    assert "has not tested" in step("figures").stderr
+    assert "has not tested" in step("tag").stderr
+    assert step("check").returncode == 0
+    readme = clone / "README.md"
+    readme.write_text(re.sub(r"(?m)^\| both synced .*\n", "", readme.read_text()))
+    assert "missing in kafka-ratios in README.md" in step("figures").stderr
+    git("checkout", "README.md")
+    git("tag", "v0.9.0")
+    assert "add v0.9.0 to tools/release/earlier.py" in step("check").stderr
+    git("tag", "--delete", "v0.9.0")
 
     done = release(f"URL={URL}")
     assert done.returncode == 0, done.stdout + done.stderr
-    assert (tmp_path / "steps").read_text().split() == ["test-all", "bench-check", "bench-full", "installs"]
+    assert (tmp_path / "steps").read_text().split() == [
+        "release-needs",
+        "test-all",
+        "bench-check",
+        "bench-full",
+        "installs",
+    ]
     assert "NOT signed" in done.stdout
     assert git("show", f"v{version()}:docs/PERFORMANCE.md").endswith("measured\n")
     with zipfile.ZipFile(clone / "dist" / f"raftlog-{version()}-py3-none-any.whl") as wheel:
@@ -106,7 +131,15 @@ def test_it_ends_with_a_tag_or_with_nothing(tmp_path: Path) -> None:
         pytest.skip("all but the signature has passed, which needs ssh-keygen")
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
     git("config", "gpg.format", "ssh")
-    git("config", "user.signingkey", str(key))
     git("tag", "--delete", f"v{version()}")
-    subprocess.run([sys.executable, "-m", "tools.release", "tag"], cwd=clone, env=environment, check=True)
+    git("config", "user.signingkey", f"{key}-that-is-gone")
+    assert step("check").returncode == step("tag").returncode == 1
+    assert git("tag") == ""
+    git("config", "user.signingkey", str(key))
+    assert "is signed" in step("tag").stdout
+    git("tag", "--delete", f"v{version()}")
+    assert step("check").returncode == 0
+    for each in (clone / "dist").iterdir():
+        each.touch()
+    assert "is signed" in step("tag").stdout
     assert "BEGIN SSH SIGNATURE" in git("cat-file", "tag", f"v{version()}")

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from earlier_code import LAST_RELEASE, ROOT, code_of
+from earlier_code import ROOT, code_of
 from waiting import PATIENCE_S, until
 
 from raftlog.client.cluster.cluster_client import Bootstrap
@@ -22,6 +22,7 @@ from raftlog.errors import RaftlogError
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
 from tests.archive.s3_servers import free_port
 from tests.data.archive_kit import read_archive
+from tools.release.earlier import LAST_RELEASE, RELEASES
 
 BEFORE = {"the last release": LAST_RELEASE, "an earlier build": "f9fe226"}
 BROKERS = 3
@@ -146,8 +147,8 @@ def test_it_loses_nothing_and_is_in_the_archive(before: Path, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("before", [LAST_RELEASE], indirect=True)
-def test_the_archive_of_that_release_is_read_and_continued(before: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("before", RELEASES.values(), ids=RELEASES, indirect=True)
+def test_the_data_and_the_archive_of_each_release_are_continued(before: Path, tmp_path: Path) -> None:
     cluster, archive = Upgraded(tmp_path / "data", before), (tmp_path / "archive").as_uri()
     sent: list[bytes] = []
 
@@ -171,12 +172,16 @@ def test_the_archive_of_that_release_is_read_and_continued(before: Path, tmp_pat
                         sent.append(b"%d" % len(sent))
                         producer.send("t", sent[-1])
                 until("all is in the archive", lambda: archived() == sent)
+                with log.consumer("t") as consumer:
+                    assert [record.value for record in consumer.records(until="end")] == sent
+                for broker_id in range(BROKERS):  # releases that are no neighbours do not run together
+                    cluster.stop(broker_id)
     finally:
         cluster.kill()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("before", [LAST_RELEASE], indirect=True)
+@pytest.mark.parametrize("before", [RELEASES["0.1.0"]], indirect=True)
 def test_a_program_for_that_release_runs_with_both(before: Path) -> None:
     for code in (before, ROOT):
         with program(code, str(ROOT / "tests/compat/programs/for_0_1_0.py"), "--without-ray") as running:

@@ -7,11 +7,12 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from earlier_code import LAST_RELEASE, ROOT, code_of
+from earlier_code import ROOT, code_of
 from ray_nodes import RayNodes
 from waiting import until
 
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
+from tools.release.earlier import LAST_RELEASE
 
 pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore")]
 

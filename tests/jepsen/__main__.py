@@ -45,6 +45,7 @@ def parse(given: Sequence[str]) -> argparse.Namespace:
         metavar="FOLDER",
         help=f"has Jepsen; otherwise Maven fetches it to {jars.cache()}",
     )
+    parser.add_argument("--prepare", action="store_true", help="only fetch or examine what a run needs")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep histories and logs in a new folder")
     chosen = parser.parse_args(given)
     if chosen.keep is not None and chosen.keep.exists():
@@ -64,6 +65,8 @@ def main(given: Sequence[str]) -> int:
         return EXIT_MISSING
     except KeyboardInterrupt:
         return INTERRUPTED
+    if chosen.prepare:
+        return 0
     options = Options(
         jars=str(found),
         seed=chosen.seed,

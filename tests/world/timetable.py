@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
+from tools.release.earlier import LAST_RELEASE
+
 MACHINES_MIN: Final = 3
 MACHINES_MAX: Final = 6
 
@@ -143,7 +145,7 @@ def draw(seed: int, minutes: float, only: frozenset[str] = frozenset(CHANGES)) -
     return Timetable(machines, release, tuple(epochs))
 
 
-RELEASES: Final = ("a711ed59", "f9fe226")
+RELEASES: Final = (LAST_RELEASE, "f9fe226")
 
 
 def _changes(random: Random, among: frozenset[str], first: str) -> Iterator[str]:

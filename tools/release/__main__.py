@@ -21,6 +21,7 @@ def main() -> None:
     rows.add_argument(
         "rows", nargs="*", metavar="ROW", help="such as 3.11-oldest-wheel or '3.14-*'; default: all"
     )
+    steps.add_parser("needs", help="whether this machine and this clone have what the steps need")
     steps.add_parser("platforms", help="look for the wheels that arm64 and macOS need")
     steps.add_parser("figures", help="commit what the benchmarks have written")
     steps.add_parser("tag", help="tag the last commit, with a signature if git has a key")
@@ -29,7 +30,8 @@ def main() -> None:
     try:
         repository = repository_of(given.url) if given.url else None
         {
-            "check": tagging.check_ready,
+            "check": tagging.begin,
+            "needs": installs.check_needs,
             "figures": tagging.commit_figures,
             "packages": lambda: packages.build(repository),
             "platforms": platforms.resolve,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import shlex
 import subprocess
 import sys
@@ -29,6 +30,14 @@ def project() -> dict[str, Any]:
 
 def version() -> str:
     return str(project()["version"])
+
+
+def changes() -> str:
+    """What the changelog says of this version."""
+    pattern = rf"(?ms)^## {re.escape(version())}$(.*?)(?=^## |\Z)"
+    if found := re.search(pattern, (ROOT / "CHANGELOG.md").read_text()):
+        return found[1]
+    raise Refused(f"CHANGELOG.md has no heading '## {version()}'")
 
 
 def pythons() -> list[str]:

@@ -22,11 +22,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from tools.release.checkout import ROOT, UV, Refused, export, project, pythons, run, version
+from tools.release.checkout import ROOT, UV, Refused, changes, export, project, pythons, run, version
+from tools.release.earlier import LAST_RELEASE, RELEASES
 from tools.release.packages import sdist, wheel
 
-BEFORE: Final = "a711ed59"
-"""The release before this one."""
 _PYTHONS: Final = ROOT / ".venv" / "pythons"
 _RESOLUTIONS: Final = {"oldest": "lowest-direct", "newest": "highest"}
 _PATIENCE_S: Final = 900
@@ -46,6 +45,19 @@ def rows() -> list[str]:
     sources = ("wheel", "sdist", "git")
     names = [f"{python}-{ray}-{source}" for python in pythons() for ray in _RESOLUTIONS for source in sources]
     return [*names, f"{pythons()[0]}-newest-upgrade"]
+
+
+def check_needs() -> None:
+    """Refuse if this machine or this clone could not try all rows, or would skip tests of upgrades."""
+    _check_no_ray()
+    _upgrade_commands()
+    for python in pythons():
+        _interpreter(python)
+    for name, commit in RELEASES.items():
+        try:
+            run("git", "cat-file", "-e", f"{commit}^{{commit}}")
+        except Refused:
+            raise Refused(f"this clone lacks {name} ({commit}): git fetch --unshallow --tags") from None
 
 
 def try_rows(patterns: Sequence[str]) -> None:
@@ -68,16 +80,16 @@ def try_rows(patterns: Sequence[str]) -> None:
         raise Refused(f"these have failed: {', '.join(failed)}")
 
 
-def _try(python: str, age: str, source: str) -> str:
+def _check_no_ray() -> None:
     if subprocess.run(["pgrep", "-x", "raylet"], capture_output=True, check=False).returncode == 0:
         raise Refused("a Ray runs on this machine, and the README's program would write to it")
+
+
+def _try(python: str, age: str, source: str) -> str:
+    _check_no_ray()
     ray = _ray_for(python, age)
-    given = {
-        "wheel": str(wheel()),
-        "sdist": str(sdist()),
-        "git": f"git+{ROOT.as_uri()}@{run('git', 'rev-parse', 'HEAD')}",
-        "upgrade": f"git+{ROOT.as_uri()}@{run('git', 'rev-parse', BEFORE)}" if source == "upgrade" else "",
-    }[source]
+    commit = run("git", "rev-parse", f"{LAST_RELEASE}^{{commit}}" if source == "upgrade" else "HEAD")
+    given = {"wheel": str(wheel()), "sdist": str(sdist())}.get(source, f"git+{ROOT.as_uri()}@{commit}")
     with tempfile.TemporaryDirectory(prefix="rl-", ignore_cleanup_errors=True) as name:  # short, for sockets
         user = _User(Path(name), python, given, ray)
         if source == "upgrade":
@@ -90,17 +102,21 @@ def _try(python: str, age: str, source: str) -> str:
     return f"passed with {ray}"
 
 
+def _upgrade_commands() -> list[str]:
+    steps = re.search(r"(?ms)^### Upgrade.*?^```console\n(.*?)^```", changes())
+    if steps is None:
+        raise Refused(f"CHANGELOG.md has no commands under '### Upgrade' of {version()}")
+    return re.findall(r"(?m)^\$ (.*)$", steps[1])
+
+
 def _upgrade(user: _User) -> None:
     """A program of that release writes before, and one of this release reads afterwards."""
-    steps = re.search(r"(?ms)^### Upgrade.*?^```console\n(.*?)^```", (ROOT / "CHANGELOG.md").read_text())
-    if steps is None:
-        raise Refused("CHANGELOG.md has no commands under '### Upgrade'")
     export(user.folder / "clone")
     with user.process(["python", "-c", _HEAD]) as head:
         assert head.stdout is not None
         user.environment["RAY_ADDRESS"] = head.stdout.readline().strip()
         user.expect(["python", "readme.py"], f"0 {_README_RECORD}")
-        for line in re.findall(r"(?m)^\$ (.*)$", steps[1]):
+        for line in _upgrade_commands():
             user.expect(["sh", "-c", f"cd clone && {line}"])
         both = (f"0 {_README_RECORD}", f"1 {_README_RECORD}")
         user.expect(["python", "-c", _ONE_AFTER_ANOTHER, "readme.py", _OLD_PROGRAM], *both, "0.1.0")

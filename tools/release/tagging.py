@@ -1,37 +1,89 @@
-"""The first step of a release, and the last one."""
+"""The first step of a release, and the last ones. They see to it that the tag is on what was tested."""
 
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
-from tools.release.checkout import ROOT, Refused, run, version
+from tools.release import figures
+from tools.release.checkout import ROOT, Refused, changes, run, version
+from tools.release.earlier import RELEASES
 from tools.release.packages import sdist, wheel
 
 
-def check_ready() -> None:
-    """Refuse at once what would otherwise come to light after hours of tests."""
-    if run("git", "tag", "--list", f"v{version()}"):
-        raise Refused(f"there is a tag v{version()} already: raise the version in pyproject.toml")
-    if not re.search(rf"(?m)^## {re.escape(version())}$", (ROOT / "CHANGELOG.md").read_text()):
-        raise Refused(f"CHANGELOG.md has no heading '## {version()}'")
-    if changed := run("git", "status", "--short"):
-        raise Refused(f"a release is made of a commit, so commit these first:\n{changed}")
+def begin() -> None:
+    """Refuse at once what would otherwise come to light after hours of tests, and note the commit."""
+    tags = run("git", "tag", "--list", "v[0-9]*").split()
+    if f"v{version()}" in tags or version() in RELEASES:
+        raise Refused(f"{version()} is released already: raise the version in pyproject.toml")
+    if unknown := [tag for tag in tags if tag[1:] not in RELEASES]:
+        raise Refused(f"add {', '.join(unknown)} to tools/release/earlier.py, so that tests upgrade from it")
+    changes()
+    _check_clean()
     run("git", "var", "GIT_COMMITTER_IDENT")
+    if _has_key():  # git may say that it cannot sign, and succeed
+        trial = run("git", "commit-tree", "--gpg-sign", "-m", "Try the key", "HEAD^{tree}")
+        _check_signed(trial)
+    _note_commit()
 
 
 def commit_figures() -> None:
     """Commit what the benchmarks have written, so that packages and tag have it."""
+    _check_commit()
+    _check_clean(but=figures.PATHS)
+    if lacking := figures.lacking():
+        raise Refused(f"figures are missing in {', '.join(lacking)}: see what the benchmarks have skipped")
     if run("git", "status", "--short"):
-        run("git", "add", "--all", "README.md", "bench/results", "docs")
+        run("git", "add", "--all", *figures.PATHS)
         run("git", "commit", "--message", f"Measure the figures of {version()}")
+        _note_commit()
 
 
 def tag() -> None:
     """Tag the last commit, and say how to publish it."""
-    check_ready()
-    name, key = f"v{version()}", run("git", "config", "--default", "", "user.signingkey")
-    run("git", "tag", "--sign" if key else "--annotate", "--message", f"raftlog {version()}", name)
-    print(f"The tag {name} is", "signed." if key else "NOT signed, because git has no user.signingkey.")
+    _check_commit()
+    _check_clean()
+    packages = wheel(), sdist()
+    if not all(each.exists() and each.stat().st_mtime >= _note().stat().st_mtime for each in packages):
+        raise Refused("there are no packages of this commit: `make installs` builds and tries them")
+    name, signs = f"v{version()}", _has_key()
+    run("git", "tag", "--sign" if signs else "--annotate", "--message", f"raftlog {version()}", name)
+    try:
+        if signs:
+            _check_signed(name)
+    except Refused:
+        run("git", "tag", "--delete", name)
+        raise
+    print(f"The tag {name} is", "signed." if signs else "NOT signed, because git has no user.signingkey.")
     print("Nothing is published. That would be:")
     print(f"    git push --atomic origin HEAD {name}")
-    print(f"    twine upload {wheel().relative_to(ROOT)} {sdist().relative_to(ROOT)}")
+    print("    twine upload", *(each.relative_to(ROOT) for each in packages))
+
+
+def _check_clean(but: tuple[str, ...] = ()) -> None:
+    spared = [f":(exclude){path}" for path in but]
+    if changed := run("git", "status", "--short", "--untracked-files=all", "--", ".", *spared):
+        raise Refused(f"a release is made of a commit, so commit these first:\n{changed}")
+
+
+def _has_key() -> bool:
+    return bool(run("git", "config", "--default", "", "user.signingkey"))
+
+
+def _check_signed(name: str) -> None:
+    if not re.search(r"-----BEGIN .*SIGN(ATURE|ED MESSAGE)-----", run("git", "cat-file", "-p", name)):
+        raise Refused("git cannot sign with its user.signingkey")
+
+
+def _note() -> Path:
+    """The file that names the commit which is being released."""
+    return ROOT / run("git", "rev-parse", "--git-path", "RAFTLOG_RELEASE")
+
+
+def _note_commit() -> None:
+    _note().write_text(run("git", "rev-parse", "HEAD"))
+
+
+def _check_commit() -> None:
+    if not _note().exists() or _note().read_text() != run("git", "rev-parse", "HEAD"):
+        raise Refused("`make release` has not tested the last commit")

@@ -1,0 +1,26 @@
+"""What the benchmarks write into the repository."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from tools.release.checkout import ROOT, run
+
+PAGES: Final = ("README.md", "docs/PERFORMANCE.md", "bench/results/README.md")
+PATHS: Final = (*PAGES, "docs/performance", "bench/results")
+_MARKED: Final = re.compile(r"<!-- bench:(\S+) -->\n(.*?)<!-- /bench -->", re.DOTALL)
+_FIGURE: Final = re.compile(r"\| \d")
+
+
+def lacking() -> list[str]:
+    """Tables that have fewer figures than in the last commit. Benchmarks leave out what does not start."""
+    found = []
+    for page in PAGES:
+        before, now = _counted(run("git", "show", f"HEAD:{page}")), _counted((ROOT / page).read_text())
+        found += [f"{name} in {page}" for name, count in before.items() if now.get(name, 0) < count]
+    return found
+
+
+def _counted(page: str) -> dict[str, int]:
+    return {name: len(_FIGURE.findall(text)) for name, text in _MARKED.findall(page)}
