@@ -155,8 +155,9 @@ def abort(
             )  # raises UnknownTransactionalId before the user is asked
             if not yes:
                 typer.confirm(f"Abort what {transactional_id} has open ({found.state})?", abort=True)
+                found = log.describe_transaction(transactional_id)  # it may have ended meanwhile
             log.abort_transaction(transactional_id)
-            if found.state not in OPEN:
+            if found.state not in ("ongoing", "prepare_abort"):
                 say(f"warning: {transactional_id} had no open transaction ({found.state})")
         else:
             if topic is None or partition is None or producer_id is None or epoch is None:

@@ -6,6 +6,7 @@ import json
 import time
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from waiting import PATIENCE_S
@@ -91,3 +92,13 @@ def test_what_is_wrong_is_said(run: Run) -> None:
         result = run("transactions", *arguments)
         assert result.exit_code == 1
         assert words in result.stderr
+
+
+def test_a_commit_that_was_decided_is_not_said_to_be_aborted(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may be decided while the command asks."""
+    states = [Mock(state="ongoing"), Mock(state="prepare_commit")]
+    monkeypatch.setattr(Log, "describe_transaction", Mock(side_effect=states))
+    monkeypatch.setattr(Log, "abort_transaction", Mock())
+    assert "had no open transaction (prepare_commit)" in run("transactions", "abort", "x", input="y\n").stderr

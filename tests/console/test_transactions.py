@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from waiting import until
+from waiting import PATIENCE_S, until
 
 from raftlog.errors import TransactionAborted
 from raftlog.testing import LocalCluster
@@ -32,3 +32,22 @@ def test_an_open_transaction_is_shown_and_aborted(
             abort_while_it_is_open()
     until("nothing is open", lambda: not browser.get("transactions")["rows"])
     assert [each["id"] for each in browser.get("transactions?all=1")["rows"]] == ["billing/1"]
+
+
+def test_a_dialog_of_a_transaction_that_has_ended_aborts_no_other(
+    cluster: LocalCluster, writer: Browser
+) -> None:
+    log, wish = cluster.log, {"id": "busy"}
+    log.create_topic("busy")
+    with log.producer(transactional_id="busy") as producer:
+        with producer.transaction():
+            producer.send("busy", b"first").result(PATIENCE_S)
+            plan = writer.plan("abort-transaction", **wish)
+        with producer.transaction():
+            producer.send("busy", b"second").result(PATIENCE_S)
+            assert writer.do("abort-transaction", wish, plan["seal"])[0] == 400
+        transaction = producer.transaction().begin()
+        transaction.send("busy", b"third").result(PATIENCE_S)
+        transaction.abort()
+        assert "no open transaction" in writer.plan("abort-transaction", **wish)["warnings"][0]
+        assert "no open transaction" in writer.act("abort-transaction", **wish)

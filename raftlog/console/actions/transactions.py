@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from raftlog.console.site import Site
 
 EPOCH_MAX: Final = 2**15 - 1
+_ONLY_EPOCH: Final = "nothing is aborted, and only the epoch of its producer ends"
 
 
 class AbortTransaction(Action, frozen=True):
@@ -28,9 +29,14 @@ class AbortTransaction(Action, frozen=True):
     async def plan(self, site: Site) -> Plan:
         says = "Readers of committed records will not see what the transaction has written."
         if self.id is not None:
-            await site.log.describe_transaction(self.id)
+            found = await site.log.describe_transaction(self.id)
             command = site.shell.command("raftlog transactions abort", [self.id])
-            return Plan(command, f"{says} Its producer gets TransactionAborted.", destroys=True)
+            if found.state != "ongoing":  # a new epoch is the first step to abort what hangs under this id
+                return Plan(command, warnings=[f"{self.id} has no open transaction: {_ONLY_EPOCH}"])
+            which = f"{found.producer_id} {found.epoch} {found.start_ms}"
+            return Plan(
+                command, f"{says} Its producer gets TransactionAborted.", destroys=True, subject=which
+            )
         options = [
             ("--topic", validate_topic_name(self.topic)),
             ("--partition", self.partition),
@@ -41,7 +47,10 @@ class AbortTransaction(Action, frozen=True):
 
     async def run(self, site: Site) -> str:
         if self.id is not None:
+            found = await site.log.describe_transaction(self.id)
             await site.log.abort_transaction(self.id)
+            if found.state != "ongoing":
+                return f"{self.id} had no open transaction: {_ONLY_EPOCH}."
         else:
             producer_id = parse_number(self.producer_id, "producer_id")
             await site.log.abort_hanging_transaction(self.topic, self.partition, producer_id, self.epoch)
