@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -312,6 +312,36 @@ def test_settings_that_remove_records_are_confirmed(cluster, browser: Browser, s
     cluster.log.create_topic("kept", config={"retention_ms": "7d"}, exist_ok=True)
     plan = browser.plan("alter-topic", topic="kept", settings=settings)
     assert (plan["destroys"], bool(plan["warnings"]), bool(plan["asks"])) == (destroys,) * 3
+
+
+def test_a_task_that_another_has_revived_is_not_put_a_second_time(cluster, writer: Browser) -> None:
+    log = cluster.log
+    log.create_topic("twice")
+    with log.queue("twice", retries=0, results="none") as queue:
+        wish = {"topic": "twice", "task": queue.put(b"a")}
+        (task,) = queue.take(timeout=PATIENCE_S)
+        with suppress(ValueError), task:
+            raise ValueError("no such codec")
+    until("it is dead", lambda: log.dead_letters("twice"))
+    plan = writer.plan("retry-task", **wish)
+    log.retry_dead_letters("twice", "all")
+    assert writer.do("retry-task", wish, plan["seal"])[0] == 400
+    assert len(log.tasks("twice")) == 1
+    assert "a second time" in writer.plan("retry-task", **wish)["warnings"][0]
+
+
+def test_a_dialog_that_cancels_a_task_removes_no_dead_letter(cluster, writer: Browser) -> None:
+    log = cluster.log
+    log.create_topic("meanwhile")
+    with log.queue("meanwhile", retries=0) as queue:
+        wish = {"topic": "meanwhile", "task": queue.put(b"a")}
+        plan = writer.plan("remove-task", **wish)
+        (task,) = queue.take(timeout=PATIENCE_S)
+        with suppress(ValueError), task:
+            raise ValueError("no such codec")
+    until("it is dead", lambda: log.dead_letters("meanwhile"))
+    assert writer.do("remove-task", wish, plan["seal"])[0] == 400
+    assert log.dead_letters("meanwhile")
 
 
 def test_a_change_that_fails_half_way_says_what_was_done(cluster, writer: Browser) -> None:

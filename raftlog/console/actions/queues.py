@@ -14,6 +14,11 @@ if TYPE_CHECKING:
     from raftlog.console.site import Site
 
 UNFINISHED: Final = ("waiting", "delayed", "running")
+_REPEATED: Final = {
+    "done": "this task is done, and will be done a second time",
+    "finished": "this task may be done or revived already, and is then done a second time",
+}
+"""Warnings by state. A queue without results says only that a task is finished."""
 
 
 class _OfTask(Action, frozen=True):
@@ -38,9 +43,9 @@ class RetryTask(_OfTask, frozen=True):
         found = await self._find(site)
         if found.state in UNFINISHED:
             raise ConfigError(f"task {self.task!r} has not ended: it is {found.state}")
-        warnings = ["this task is done, and will be done a second time"] if found.state == "done" else []
+        warnings = [_REPEATED[found.state]] if found.state in _REPEATED else []
         says = "It becomes a new task, which is due at once and has all its attempts."
-        return Plan(self._command(site, "raftlog tasks retry"), says, warnings)
+        return Plan(self._command(site, "raftlog tasks retry"), says, warnings, subject=found.letter or "")
 
     async def run(self, site: Site) -> str:
         new = await site.log.retry_task(self.topic, self.task, self.group, source=self.source)
@@ -56,7 +61,8 @@ class RemoveTask(_OfTask, frozen=True):
             raise self._nothing()
         says = "No worker gets this task any more." if found.letter is None else _GIVEN_UP
         warnings = ["a worker has it now, and may have done a part of it"] if found.state == "running" else []
-        return Plan(self._command(site, "raftlog tasks remove"), says, warnings, destroys=True)
+        command = self._command(site, "raftlog tasks remove")
+        return Plan(command, says, warnings, destroys=True, subject=found.letter or "")
 
     async def run(self, site: Site) -> str:
         if not await site.log.remove_task(self.topic, self.task, self.group, source=self.source):
