@@ -314,6 +314,23 @@ def test_settings_that_remove_records_are_confirmed(cluster, browser: Browser, s
     assert (plan["destroys"], bool(plan["warnings"]), bool(plan["asks"])) == (destroys,) * 3
 
 
+def test_a_compaction_that_spares_less_is_confirmed(cluster, browser: Browser) -> None:
+    cluster.log.create_topic("history", config={"cleanup_policy": "compact", "min_compaction_lag_ms": "30d"})
+    for lag, asks in (("", "history"), ("1d", "history"), ("60d", "")):
+        assert (
+            browser.plan("alter-topic", topic="history", settings={"min_compaction_lag_ms": lag})["asks"]
+            == asks
+        )
+
+
+def test_a_retention_that_looks_like_a_slip_is_pointed_out(cluster, browser: Browser) -> None:
+    plan = browser.plan("create-topic", topic="week", settings={"retention_ms": "7"})
+    assert "for only 7ms" in plan["warnings"][0]
+    cluster.log.create_topic("newest", config={"cleanup_policy": "compact"})
+    plan = browser.plan("alter-topic", topic="newest", settings={"retention_ms": "7d"})
+    assert "retention has no effect" in plan["warnings"][0]
+
+
 def test_a_task_that_another_has_revived_is_not_put_a_second_time(cluster, writer: Browser) -> None:
     log = cluster.log
     log.create_topic("twice")

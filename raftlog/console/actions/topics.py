@@ -59,12 +59,13 @@ class CreateTopic(_Shape, frozen=True):
 
     async def plan(self, site: Site) -> Plan:
         validate_topic_name(self.topic)
-        TopicConfig.model_validate(self.given)
+        doubt = TopicConfig.model_validate(self.given).doubt
         if self.topic in (await site.look()).topics:
             with contextlib.suppress(UnknownTopic):  # it was deleted since
                 await site.log.describe_topic(self.topic)
                 raise TopicExists(f"there is a topic {self.topic!r} already")
-        return Plan(site.shell.command("raftlog topics create", [self.topic], self.options()))
+        command = site.shell.command("raftlog topics create", [self.topic], self.options())
+        return Plan(command, warnings=[doubt] if doubt else [])
 
     async def run(self, site: Site) -> str:
         await site.log.create_topic(self.topic, self.count or 1, self.factor or "auto", self.given)
@@ -82,8 +83,11 @@ class AlterTopic(_Shape, frozen=True):
         if self.count is not None and self.count < there:
             raise ConfigError(f"topic {self.topic!r} has {there} partitions, and cannot have fewer")
         grows = self.count is not None and self.count > there
-        losses = list(self._losses(found))
+        before, after = self._configs(found)
+        losses = list(_losses(before, after))
         warnings = [*losses, *([_KEYS_MOVE] if grows else [])]
+        if after.doubt and after.doubt != before.doubt:
+            warnings.append(after.doubt)
         if isinstance(self.factor, int) and any(self.factor < len(one.replicas) for one in found.partitions):
             warnings.append("with fewer replicas, the topic may survive the loss of fewer brokers")
         options = [
@@ -99,18 +103,13 @@ class AlterTopic(_Shape, frozen=True):
             subject=found.topic_id,
         )
 
-    def _losses(self, found: TopicDescription) -> Iterator[str]:
-        """Which records the new settings would remove, and the present ones keep."""
+    def _configs(self, found: TopicDescription) -> tuple[TopicConfig, TopicConfig]:
+        """The present settings, and the new ones."""
         own = {name: value for name, value in found.config.items() if name in TopicConfig.model_fields}
         changed = TopicConfig.names_of(self.settings)
         kept = {name: value for name, value in own.items() if name not in changed}
         new = TopicConfig.model_validate(self.given).model_dump(exclude_unset=True)
-        before, after = TopicConfig.model_validate(own), TopicConfig.model_validate(kept | new)
-        for name, text in _REMOVED.items():
-            if _limit(after, name) < _limit(before, name):
-                yield text.format(say_setting(name, getattr(after, name)))
-        if after.is_compacted and not before.is_compacted:
-            yield "compaction removes all records of a key but the newest, for good"
+        return TopicConfig.model_validate(own), TopicConfig.model_validate(kept | new)
 
     async def run(self, site: Site) -> str:
         log, done = site.log, []
@@ -141,6 +140,17 @@ _REMOVED = {
     "retention_ms": "records that are older than {} are removed for good",
     "retention_bytes": "the oldest records of a partition that has more than {} are removed for good",
 }
+
+
+def _losses(before: TopicConfig, after: TopicConfig) -> Iterator[str]:
+    """Which records the new settings would remove, and the present ones keep."""
+    for name, text in _REMOVED.items():
+        if _limit(after, name) < _limit(before, name):
+            yield text.format(say_setting(name, getattr(after, name)))
+    if after.is_compacted and not before.is_compacted:
+        yield "compaction removes all records of a key but the newest, for good"
+    elif after.is_compacted and after.min_compaction_lag_ms < before.min_compaction_lag_ms:
+        yield "compaction removes the older records of a key sooner, for good"
 
 
 def _limit(config: TopicConfig, name: str) -> float:
