@@ -361,6 +361,13 @@ def test_a_dialog_that_cancels_a_task_removes_no_dead_letter(cluster, writer: Br
     assert log.dead_letters("meanwhile")
 
 
+def test_a_new_quota_names_the_limits_that_stay(cluster, browser: Browser) -> None:
+    """Its empty fields say "no limit"."""
+    cluster.log.set_quota({"consumer_byte_rate": "1MB", "producer_byte_rate": "1MB"}, client_id="etl")
+    says = browser.plan("set-quota", client_id="etl", limits={"producer_byte_rate": "2MB"})["says"]
+    assert says.endswith("There is such a quota already, which keeps its consumer_byte_rate.")
+
+
 def test_a_change_that_fails_half_way_says_what_was_done(cluster, writer: Browser) -> None:
     cluster.log.create_topic("half")
     wish = {"topic": "half", "replicas": "3", "settings": {"segment_ms": "1d"}}

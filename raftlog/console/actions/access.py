@@ -246,6 +246,8 @@ class SetQuota(_OfQuota, frozen=True):
         if not commands:
             raise ConfigError("give at least one of the limits")
         doubts = _doubt_user(f"User:{self.user}", found.users) if self.user else []
+        if kept := [name for name in self._present(found) if name not in numbers]:
+            doubts.append(f"There is such a quota already, which keeps its {' and '.join(kept)}.")
         return Plan(" && ".join(commands), " ".join(["The limits hold on each broker.", *doubts]))
 
     async def run(self, site: Site) -> str:
