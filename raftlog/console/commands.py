@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -50,6 +51,7 @@ def _variables(bootstrap: Bootstrap) -> list[tuple[str, str]]:
     credentials = bootstrap.credentials
     user = [("RAFTLOG_USER", credentials.user)] if credentials is not None and credentials.user else []
     if credentials is None or credentials.server_name:  # Ray has said where the brokers are
-        return user if bootstrap.name == "default" else [("RAFTLOG_CLUSTER", bootstrap.name), *user]
+        is_usual = bootstrap.name == "default" == (os.environ.get("RAFTLOG_CLUSTER") or "default")
+        return user if is_usual else [("RAFTLOG_CLUSTER", bootstrap.name), *user]
     servers = (f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in bootstrap.addresses)
     return [("RAFTLOG_SERVERS", ",".join(servers)), *user]

@@ -276,6 +276,12 @@ def test_commands_name_the_cluster_and_the_user(name, credentials, variables) ->
     assert Shell(bootstrap).command("raftlog status") == f"{variables}raftlog status"
 
 
+def test_commands_name_the_default_cluster_where_the_shell_has_another(monkeypatch) -> None:
+    monkeypatch.setenv("RAFTLOG_CLUSTER", "production")
+    shell = Shell(Bootstrap("default", "", b"secret", (("a", 1),)))
+    assert shell.command("raftlog status") == "RAFTLOG_CLUSTER=default raftlog status"
+
+
 def test_a_password_is_in_no_repr() -> None:
     assert "secret" not in repr(AddUser("ann", "secret"))
 
