@@ -31,7 +31,8 @@ class ActionDialog {
     this.question = h("span");
     this.confirmation = h("label", { class: "field confirmation", hidden: true }, this.question, this.typed);
     this.cancel = h("button", { type: "button", onclick: () => this.element.close() }, view.mayWrite ? "Cancel" : "Close");
-    this.go = h("button", { class: "main", hidden: !view.mayWrite }, does);
+    // It may appear below the second half of the double click that has opened the dialog.
+    this.go = h("button", { class: "main", hidden: !view.mayWrite, onclick: (event) => event.detail > 1 && event.preventDefault() }, does);
     this.form = h(
       "form",
       { class: "action", onsubmit: (event) => this.submit(event), onkeydown: (event) => this.press(event) },
@@ -104,9 +105,12 @@ class ActionDialog {
     this.go.setAttribute("aria-busy", `${Boolean(this.isRunning)}`);
   }
 
-  /** Enter is a new line in a text area, so Ctrl-Enter submits there. */
+  /** Enter is a new line in a text area, so Ctrl-Enter submits there. One that is held down may have opened the dialog, and submits nothing. */
   press(event) {
-    if (event.key === "Enter" && (event.ctrlKey || event.metaKey) && !this.go.disabled) this.form.requestSubmit();
+    if (event.key !== "Enter") return;
+    const isForced = event.ctrlKey || event.metaKey;
+    if (event.repeat && (isForced || !event.target.matches("textarea"))) event.preventDefault();
+    else if (isForced && !this.go.disabled) this.form.requestSubmit();
   }
 
   async submit(event) {

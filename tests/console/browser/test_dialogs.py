@@ -32,6 +32,7 @@ const ask = window.fetch;
 window.bodies = [];
 window.fetch = (address, options) => (window.bodies.push([address, options.body]), ask(address, options));
 """
+SUBMITS = 'window.submits = 0; addEventListener("submit", () => (window.submits += 1));'
 
 
 @pytest.fixture(scope="module")
@@ -183,6 +184,27 @@ def test_a_user_gets_a_permission_and_a_quota(cluster: LocalCluster, pages: Page
     found = cluster.log.describe_security()
     assert (found.users, found.quotas[0].limits) == ([MARKUP], {"producer_byte_rate": 2**30})
     assert [describe_acl(each).split()[-4] for each in sorted(found.acls)] == ["read", "write"]
+
+
+def test_what_opens_a_dialog_does_not_also_confirm_it(
+    cluster: LocalCluster, pages: Pages, console: Console
+) -> None:
+    """The button may appear below the second half of a double click, and Enter may be held down."""
+    cluster.log.create_topic("once")
+    pages.open(console, "/topics/once", "Settings")
+    pages.press("Send a record…")
+    pages.type("x", Keys.TAB)
+    pages.wait_for("raftlog produce once", "dialog")
+    pages.driver.execute_script(SUBMITS)
+    box = pages.find("dialog button.main").rect
+    held = {"type": "keyDown", "key": "Enter", "text": "\r", "windowsVirtualKeyCode": 13, "autoRepeat": True}
+    pages.driver.execute_cdp_cmd("Input.dispatchKeyEvent", held)
+    second = {"x": box["x"] + 9, "y": box["y"] + 9, "button": "left", "clickCount": 2}
+    for kind in ("mousePressed", "mouseReleased"):
+        pages.driver.execute_cdp_cmd("Input.dispatchMouseEvent", {"type": kind, **second})
+    assert pages.driver.execute_script("return window.submits") == 0
+    pages.find("dialog button.main").click()
+    pages.wait_for("at offset 0", "#told")
 
 
 def test_a_console_that_only_reads_shows_the_command(cluster: LocalCluster, pages: Pages) -> None:
