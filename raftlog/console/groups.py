@@ -200,13 +200,8 @@ class PreviewRow(msgspec.Struct, frozen=True):
     partition: int
     committed: int | None
     offset: int
-
-    @property
-    def moves(self) -> int:
-        """How many offsets the group would go forward."""
-        if self.committed is None:
-            return 0
-        return offsets_between(self.committed, self.offset) - offsets_between(self.offset, self.committed)
+    moves: int
+    """How many offsets outside of gaps the group would go forward."""
 
 
 @routes.get("/api/group/reset")
@@ -225,7 +220,9 @@ async def preview(request: web.Request) -> web.Response:
     rows = []
     for place, offset in sorted(targets.items()):
         assert isinstance(offset, int)  # a pair only if the user has given metadata
-        rows.append(PreviewRow(place.partition, committed.get(place), offset))
+        at = committed.get(place)
+        moves = 0 if at is None else offsets_between(at, offset) - offsets_between(offset, at)
+        rows.append(PreviewRow(place.partition, at, offset, moves))
     return answer(
         {
             "rows": rows,

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from unittest.mock import AsyncMock
 from urllib.parse import quote
 
 import pytest
 from waiting import until
 
+from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.log import Log
+from raftlog.record.gap import GAP_OFFSETS
+from raftlog.record.types import TopicPartition
 from raftlog.testing import LocalCluster
 from tests.console.console_kit import Browser
 
@@ -54,6 +58,16 @@ def test_a_reset_is_shown_before_it_is_done(log: Log, browser: Browser, writer: 
     assert browser.ask("/api/group/reset", "POST", wish)[0] == 403
     assert writer.ask("/api/group/reset", "POST", wish)[0] == 200
     assert log.describe_group(NAME).offsets[0].committed == 8
+
+
+def test_each_row_of_a_preview_counts_without_gaps(
+    log: Log, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        GroupAdmin, "targets", AsyncMock(return_value={TopicPartition("orders", 0): GAP_OFFSETS + 10})
+    )
+    (row,) = browser.get(f"group/reset?name={quote(NAME)}&topic=orders&to=latest")["rows"]
+    assert row["moves"] == 4
 
 
 def test_a_reset_that_cannot_be_is_refused(log: Log, writer: Browser) -> None:

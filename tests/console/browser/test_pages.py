@@ -460,6 +460,7 @@ def test_the_preview_of_a_reset_counts_records(cluster: LocalCluster, pages: Pag
     pages.find("button", "Reset offsets").click()
     pages.find("dialog option[value=earliest]").click()
     pages.wait_for("The group reads 3 records again.", "dialog")
+    assert "repeats 3" in pages.text("dialog table")
     pages.find("dialog option[value=offset]").click()
     field = pages.find("dialog label:last-child input")
     field.send_keys(Keys.BACKSPACE, "2", Keys.TAB)

@@ -187,8 +187,8 @@ function preview({ rows, skips, repeats }) {
   ];
 }
 
-function moved({ committed, offset }) {
+function moved({ committed, moves }) {
   if (committed === null) return h("span", { class: "muted" }, "had none");
-  if (offset === committed) return h("span", { class: "muted" }, "stays");
-  return offset > committed ? h("span", { class: "warn" }, `skips ${count(offset - committed)}`) : `repeats ${count(committed - offset)}`;
+  if (!moves) return h("span", { class: "muted" }, "stays");
+  return moves > 0 ? h("span", { class: "warn" }, `skips ${count(moves)}`) : `repeats ${count(-moves)}`;
 }
