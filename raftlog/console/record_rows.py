@@ -58,7 +58,8 @@ class BatchInfo(msgspec.Struct, omit_defaults=True):
     plain_size: int
     """Of the whole batch without compression."""
     compression: str
-    producer_id: int = -1
+    producer_id: str = "-1"
+    """A text, because JavaScript cannot hold all of these numbers."""
     producer_epoch: int = -1
     sequence: int = -1
     is_transactional: bool = False
@@ -216,7 +217,7 @@ def _row(entry: _Entry, partition: int, size_max: int) -> Row:
         header.size,
         entry.plain_size,
         Compression(compression).name.lower() if compression <= Compression.ZSTD else str(compression),
-        header.producer_id,
+        str(header.producer_id),
         header.producer_epoch,
         header.base_sequence,
         header.is_transactional,

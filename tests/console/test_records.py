@@ -60,6 +60,10 @@ def test_a_time_is_exact_although_a_browser_would_round_it(browser: Browser, clu
     assert shown == dict(zip(times, ("", str(times[1]), ""), strict=True))
 
 
+def test_a_producer_id_is_a_text_because_a_browser_would_round_it(browser: Browser, topic: str) -> None:
+    assert rows(browser, topic=topic)[0]["batch"]["producer_id"].isdecimal()
+
+
 def test_a_value_is_text_or_bytes_and_cut(browser: Browser, topic: str) -> None:
     shown = {row["key"]["text"]: row for row in rows(browser, topic=topic)}
     assert list(shown) == [key.decode() for key in reversed(VALUES)]
