@@ -79,13 +79,16 @@ def check(
 def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: JsonOption = False) -> None:
     """Say what the sudden loss of all disks would cost now; exit with 1 if that is too much.
 
-    If another cluster has gone on from the archive, say which records only this one has.
+    If another cluster has gone on from the archive, say which records only this one has. A cluster without an
+    archive is no error: the exit code is 0, and unsaved_s in --json is null.
     """
     from raftlog.cli.status import archive_line
     from raftlog.client.admin.health import archive_problems, unsaved_s
 
     with connected(ctx, cluster) as log:
         described = log.describe_cluster()
+        if all(each.free_bytes is None for each in described.brokers):  # so none has told of its archive
+            log.describe_security()  # raises why: the user may not describe the cluster, or nobody answers
         url = next((each.archive for each in described.brokers if each.archive_taken_by), "")
         topics = [log.describe_topic(name) for name in log.topics()] if url else []
     problems, line = list(archive_problems(described)), archive_line(described)
@@ -99,8 +102,11 @@ def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: Json
         print_json({"unsaved_s": unsaved_s(described), "problems": problems, "only_here": only_here})
     elif url:
         say("only this cluster has:" if only_here else "the other cluster began with all records of this one")
+        named = None if cluster == "default" else cluster
         for each in only_here:
-            read = shell_command("raftlog consume", each.topic, partition=each.partition, from_=each.start)
+            read = shell_command(
+                "raftlog consume", each.topic, partition=each.partition, from_=each.start, cluster=named
+            )
             say(f"{each.topic}[{each.partition}], offsets {each.start} to {each.end - 1}: {read}")
     if problems:
         raise typer.Exit(1)

@@ -178,6 +178,8 @@ def test_a_cluster_that_was_taken_over_says_what_only_it_has(tmp_path: Path) -> 
             connect=lambda _: Log(cluster.bootstrap), start=_unused, shutdown=_unused, plan=_unused
         )
         result = CliRunner().invoke(app, ["archive", "status"], obj=session)
+        named = CliRunner().invoke(app, ["archive", "status", "--cluster", "payments"], obj=session)
+    assert named.stderr.endswith("--from 2 --cluster payments`\n")
     assert result.exit_code == 1
     assert result.stderr.splitlines()[-1] == (
         "orders[0], offsets 2 to 4: `raftlog consume orders --partition 0 --from 2`"

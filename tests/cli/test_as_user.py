@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from typer.testing import CliRunner
@@ -61,6 +62,14 @@ def test_users_change_their_own_passwords_and_no_others(cluster: LocalCluster) -
     with pytest.raises(AuthenticationFailed):
         raftlog.connect(servers=cluster.servers, user="bob", password="two")
     raftlog.connect(servers=cluster.servers, user="bob", password="three").close()
+
+
+def test_who_may_not_see_the_archive_is_not_told_that_there_is_none(cluster: LocalCluster) -> None:
+    cluster.log.allow("bob", "read", "topics")
+    refused = commands_of(cluster, "bob", "two")("archive", "status")
+    assert (refused.exit_code, "User:bob may not DESCRIBE the cluster" in refused.stderr) == (1, True)
+    told = commands_of(cluster, "ann", "one")("archive", "status")
+    assert (told.exit_code, "has no archive" in told.stderr) == (0, True)
 
 
 def test_an_address_for_kafka_clients_is_answered_with_where_the_right_ones_are() -> None:
