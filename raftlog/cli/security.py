@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from raftlog.cli.interrupts import at_stake
 from raftlog.cli.session import (
+    IN_DOUBT,
     ClusterOption,
     JsonOption,
     coloured,
@@ -80,7 +82,8 @@ def security(
             for principal in set(settings.super_users).difference(found.settings.super_users):
                 doubt_user(principal, found.users)
             confirm(find_consequences(found, settings=settings), yes)
-            settings = log.alter_security(changes)
+            with at_stake(lambda: IN_DOUBT):
+                settings = log.alter_security(changes)
         elif settings.doubt is not None:  # after a change the log says it
             say(f"careful: {settings.doubt}")
     if as_json:

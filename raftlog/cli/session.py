@@ -36,10 +36,12 @@ EXPLAIN_TIMEOUT_S: Final = 3.0
 PIPE_WIDTH = 200
 """Width of tables in pipes and files, so that nothing is wrapped or cut off there."""
 CHANGING: Final = frozenset(
-    {"abort", "add", "alter", "create", "delete", "delete-records", "deny", "drain", "passwd", "remove"}
-    | {"reset", "restore", "retry", "revive", "set", "upgrade"}
+    {"abort", "add", "allow", "alter", "create", "delete", "delete-records", "deny", "drain", "passwd"}
+    | {"remove", "reset", "restore", "retry", "revive", "set", "upgrade"}
 )
 """The last words of the commands that change a cluster."""
+IN_DOUBT: Final = "the cluster may do what it was asked all the same"
+"""What these say when they are interrupted."""
 
 ClusterOption = Annotated[
     str,
@@ -239,7 +241,7 @@ def connected(ctx: typer.Context, cluster: str, explain: bool = True) -> Iterato
     ended = threading.Event()
     if explain:
         threading.Thread(target=_explain_late, args=(log, ended), daemon=True).start()
-    doubt = "the cluster may do what it was asked all the same" if ctx.info_name in CHANGING else ""
+    doubt = IN_DOUBT if ctx.info_name in CHANGING else ""
     try:
         with at_stake(lambda: doubt):
             yield log

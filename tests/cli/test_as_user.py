@@ -72,6 +72,23 @@ def test_who_may_not_see_the_archive_is_not_told_that_there_is_none(cluster: Loc
     assert (told.exit_code, "has no archive" in told.stderr) == (0, True)
 
 
+@pytest.mark.parametrize(
+    ("command", "method"),
+    [("acls allow bob read topics", "allow"), ("security --login required", "alter_security")],
+)
+def test_an_interrupted_change_says_that_it_may_be_done(
+    cluster: LocalCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    command: str,
+    method: str,
+) -> None:
+    monkeypatch.setattr(raftlog.Log, method, Mock(side_effect=KeyboardInterrupt))
+    result = commands_of(cluster, "ann", "one")(*command.split(), "--yes")
+    assert result.exit_code == 130
+    assert "interrupted: the cluster may do" in result.stderr + capfd.readouterr().err
+
+
 def test_an_address_for_kafka_clients_is_answered_with_where_the_right_ones_are() -> None:
     said = "`raftlog status` shows the brokers' addresses"
     with (
