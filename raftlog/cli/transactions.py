@@ -141,7 +141,7 @@ def abort(
     topic: Annotated[str | None, typer.Option("--topic", "-t", help="Where it hangs.")] = None,
     partition: Annotated[int | None, typer.Option("--partition", "-p", min=0)] = None,
     producer_id: Annotated[int | None, typer.Option("--producer-id", min=0)] = None,
-    epoch: Annotated[int | None, typer.Option("--epoch", min=0)] = None,
+    epoch: Annotated[int | None, typer.Option("--epoch", min=0, max=2**15 - 1)] = None,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
 ) -> None:
     """Abort what an id has open, or what hangs in a partition; `list --topic` shows that."""

@@ -94,6 +94,11 @@ def test_what_is_wrong_is_said(run: Run) -> None:
         assert words in result.stderr
 
 
+def test_an_epoch_that_no_marker_can_have_is_refused(run: Run) -> None:
+    place = ("--topic", "nowhere", "--partition", "0", "--producer-id", "9")
+    assert run("transactions", "abort", *place, "--epoch", "32768", "--yes").exit_code == 2
+
+
 def test_a_commit_that_was_decided_is_not_said_to_be_aborted(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
