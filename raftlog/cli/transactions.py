@@ -141,7 +141,7 @@ def abort(
     topic: Annotated[str | None, typer.Option("--topic", "-t", help="Where it hangs.")] = None,
     partition: Annotated[int | None, typer.Option("--partition", "-p", min=0)] = None,
     producer_id: Annotated[int | None, typer.Option("--producer-id", min=0)] = None,
-    epoch: Annotated[int | None, typer.Option("--epoch", min=0)] = None,
+    epoch: Annotated[int | None, typer.Option("--epoch", min=0, max=2**15 - 1)] = None,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
 ) -> None:
     """Abort what an id has open, or what hangs in a partition; `list --topic` shows that."""
@@ -155,8 +155,9 @@ def abort(
             )  # raises UnknownTransactionalId before the user is asked
             if not yes:
                 typer.confirm(f"Abort what {transactional_id} has open ({found.state})?", abort=True)
+                found = log.describe_transaction(transactional_id)  # it may have ended meanwhile
             log.abort_transaction(transactional_id)
-            if found.state not in OPEN:
+            if found.state not in ("ongoing", "prepare_abort"):
                 say(f"warning: {transactional_id} had no open transaction ({found.state})")
         else:
             if topic is None or partition is None or producer_id is None or epoch is None:

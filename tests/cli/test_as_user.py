@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from typer.testing import CliRunner
@@ -61,6 +62,31 @@ def test_users_change_their_own_passwords_and_no_others(cluster: LocalCluster) -
     with pytest.raises(AuthenticationFailed):
         raftlog.connect(servers=cluster.servers, user="bob", password="two")
     raftlog.connect(servers=cluster.servers, user="bob", password="three").close()
+
+
+def test_who_may_not_see_the_archive_is_not_told_that_there_is_none(cluster: LocalCluster) -> None:
+    cluster.log.allow("bob", "read", "topics")
+    refused = commands_of(cluster, "bob", "two")("archive", "status")
+    assert (refused.exit_code, "User:bob may not DESCRIBE the cluster" in refused.stderr) == (1, True)
+    told = commands_of(cluster, "ann", "one")("archive", "status")
+    assert (told.exit_code, "has no archive" in told.stderr) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("command", "method"),
+    [("acls allow bob read topics", "allow"), ("security --login required", "alter_security")],
+)
+def test_an_interrupted_change_says_that_it_may_be_done(
+    cluster: LocalCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    command: str,
+    method: str,
+) -> None:
+    monkeypatch.setattr(raftlog.Log, method, Mock(side_effect=KeyboardInterrupt))
+    result = commands_of(cluster, "ann", "one")(*command.split(), "--yes")
+    assert result.exit_code == 130
+    assert "interrupted: the cluster may do" in result.stderr + capfd.readouterr().err
 
 
 def test_an_address_for_kafka_clients_is_answered_with_where_the_right_ones_are() -> None:

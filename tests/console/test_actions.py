@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -276,6 +276,12 @@ def test_commands_name_the_cluster_and_the_user(name, credentials, variables) ->
     assert Shell(bootstrap).command("raftlog status") == f"{variables}raftlog status"
 
 
+def test_commands_name_the_default_cluster_where_the_shell_has_another(monkeypatch) -> None:
+    monkeypatch.setenv("RAFTLOG_CLUSTER", "production")
+    shell = Shell(Bootstrap("default", "", b"secret", (("a", 1),)))
+    assert shell.command("raftlog status") == "RAFTLOG_CLUSTER=default raftlog status"
+
+
 def test_a_password_is_in_no_repr() -> None:
     assert "secret" not in repr(AddUser("ann", "secret"))
 
@@ -312,6 +318,60 @@ def test_settings_that_remove_records_are_confirmed(cluster, browser: Browser, s
     cluster.log.create_topic("kept", config={"retention_ms": "7d"}, exist_ok=True)
     plan = browser.plan("alter-topic", topic="kept", settings=settings)
     assert (plan["destroys"], bool(plan["warnings"]), bool(plan["asks"])) == (destroys,) * 3
+
+
+def test_a_compaction_that_spares_less_is_confirmed(cluster, browser: Browser) -> None:
+    cluster.log.create_topic("history", config={"cleanup_policy": "compact", "min_compaction_lag_ms": "30d"})
+    for lag, asks in (("", "history"), ("1d", "history"), ("60d", "")):
+        assert (
+            browser.plan("alter-topic", topic="history", settings={"min_compaction_lag_ms": lag})["asks"]
+            == asks
+        )
+
+
+def test_a_retention_that_looks_like_a_slip_is_pointed_out(cluster, browser: Browser) -> None:
+    plan = browser.plan("create-topic", topic="week", settings={"retention_ms": "7"})
+    assert "for only 7ms" in plan["warnings"][0]
+    cluster.log.create_topic("newest", config={"cleanup_policy": "compact"})
+    plan = browser.plan("alter-topic", topic="newest", settings={"retention_ms": "7d"})
+    assert "retention has no effect" in plan["warnings"][0]
+
+
+def test_a_task_that_another_has_revived_is_not_put_a_second_time(cluster, writer: Browser) -> None:
+    log = cluster.log
+    log.create_topic("twice")
+    with log.queue("twice", retries=0, results="none") as queue:
+        wish = {"topic": "twice", "task": queue.put(b"a")}
+        (task,) = queue.take(timeout=PATIENCE_S)
+        with suppress(ValueError), task:
+            raise ValueError("no such codec")
+    until("it is dead", lambda: log.dead_letters("twice"))
+    plan = writer.plan("retry-task", **wish)
+    log.retry_dead_letters("twice", "all")
+    assert writer.do("retry-task", wish, plan["seal"])[0] == 400
+    assert len(log.tasks("twice")) == 1
+    assert "a second time" in writer.plan("retry-task", **wish)["warnings"][0]
+
+
+def test_a_dialog_that_cancels_a_task_removes_no_dead_letter(cluster, writer: Browser) -> None:
+    log = cluster.log
+    log.create_topic("meanwhile")
+    with log.queue("meanwhile", retries=0) as queue:
+        wish = {"topic": "meanwhile", "task": queue.put(b"a")}
+        plan = writer.plan("remove-task", **wish)
+        (task,) = queue.take(timeout=PATIENCE_S)
+        with suppress(ValueError), task:
+            raise ValueError("no such codec")
+    until("it is dead", lambda: log.dead_letters("meanwhile"))
+    assert writer.do("remove-task", wish, plan["seal"])[0] == 400
+    assert log.dead_letters("meanwhile")
+
+
+def test_a_new_quota_names_the_limits_that_stay(cluster, browser: Browser) -> None:
+    """Its empty fields say "no limit"."""
+    cluster.log.set_quota({"consumer_byte_rate": "1MB", "producer_byte_rate": "1MB"}, client_id="etl")
+    says = browser.plan("set-quota", client_id="etl", limits={"producer_byte_rate": "2MB"})["says"]
+    assert says.endswith("There is such a quota already, which keeps its consumer_byte_rate.")
 
 
 def test_a_change_that_fails_half_way_says_what_was_done(cluster, writer: Browser) -> None:
