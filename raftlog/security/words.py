@@ -271,7 +271,7 @@ def describe_principal(principal: str) -> str:
     if principal == ANYONE:
         return EVERYBODY
     name = principal.removeprefix(_USER)
-    return principal if name == EVERYBODY else name
+    return principal if name == EVERYBODY or name.lower().startswith(_USER.lower()) else name
 
 
 def describe_resource(resource: Resource, name: str) -> list[str]:

@@ -13,6 +13,7 @@ from raftlog.security.settings import SecurityConfig, changed_settings
 from raftlog.security.words import (
     check_acl,
     describe_acl,
+    describe_principal,
     parse_acls,
     parse_operations,
     parse_principal,
@@ -125,6 +126,7 @@ def test_words_choose_acls():
 
 def test_principals():
     assert parse_principal("ann") == parse_principal("User:ann") == "User:ann"
+    assert parse_principal(describe_principal("User:User:ann")) == "User:User:ann"
     assert parse_principal("everybody") == parse_principal("*") == "User:*"
 
 

@@ -575,8 +575,14 @@ class TransactionCoordinator:
         Raises:
             InvalidTransaction: the coordinator may still know the transaction: abort that one.
             ConcurrentTransactions: its marker is being sent.
+            ConfigError: no batch can have this identity.
             UnknownTransactionalId.
         """
+        if not (0 <= identity.producer_id < 2**63 and 0 <= identity.epoch <= EPOCH_MAX + 1):
+            raise ConfigError(
+                f"no producer has the id {identity.producer_id} with the epoch {identity.epoch}: ids go "
+                f"from 0 to 2**63 - 1, and epochs to {EPOCH_MAX + 1}"
+            )
         if transactional_id:
             _check_hanging(state.transaction(transactional_id), identity, target)
         else:

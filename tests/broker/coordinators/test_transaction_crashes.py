@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from raftlog.errors import RaftlogError, StaleCoordinator
+from raftlog.errors import ConfigError, RaftlogError, StaleCoordinator
 from raftlog.record.control import Marker
 from raftlog.state.transactions import Identity, Phase, TransactionsState
 from tests.broker.coordinators.transaction_world import TOPIC, Producer, Request, World
@@ -257,6 +257,9 @@ def test_a_hanging_transaction_is_visible_and_can_be_aborted_by_an_operator() ->
     ((producer_id, hanging),) = partition.machine.open_transactions()
     coordinator, state = world.coordinator(world.coordination.leader), world.coordination.leader.staged
     identity = Identity(producer_id, hanging.epoch)
+    for nobody in (Identity(producer_id, 2**15), Identity(2**63, 0), Identity(-1, 0)):
+        with pytest.raises(ConfigError, match="no producer has"):
+            coordinator.abort_hanging(state, "", nobody, (TOPIC, 2))
     marker = coordinator.abort_hanging(state, "x", identity, (TOPIC, 2))
     world.send(Request("marker", (marker,), 2, lambda *_: None))
     world.drain()
