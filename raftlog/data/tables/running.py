@@ -142,8 +142,8 @@ class _Sink(Datasink[_Result]):
             if self._keyed is not None:
                 result.changes.append(self._keyed.changes(rows, deletes, columns))
             else:
-                fitted = fit(with_columns(rows, columns, files.partition_columns), columns)
-                result.files += files.write_rows(fitted, ctx)
+                needed = _needed(rows, columns, files.partition_columns)
+                result.files += files.write_rows(fit(with_columns(rows, columns, needed), columns), ctx)
         return result
 
     def on_write_complete(self, write_result: Any) -> None:
@@ -230,6 +230,13 @@ class TasksTarget(Generic[W]):
     def append(self, written: W | None, step: Step | None) -> None:
         if written is not None:
             self._table.append(written, step)
+
+
+def _needed(rows: pa.Table, table: pa.Schema, partition_columns: Sequence[str]) -> list[str]:
+    """The columns that files need. One without any column of its own would have no rows."""
+    plain_first = sorted(table, key=lambda each: pa.types.is_nested(each.type))
+    stored = [each.name for each in plain_first if each.name not in partition_columns]
+    return [*partition_columns, *(stored[:1] if set(stored).isdisjoint(rows.column_names) else ())]
 
 
 def _is_longer(old: pa.DataType, new: pa.DataType) -> bool:

@@ -1,0 +1,83 @@
+"""Pipelines into tables whose tasks run in this process, without Ray."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pyarrow as pa
+from ray.data import DataContext
+from ray.data.block import BlockAccessor
+
+import raftlog
+from raftlog.data.read_note import ReadNote
+from raftlog.data.source import TopicDatasource
+from tests.data.tables.lake_kit import Lake
+
+
+class LocalDataset:
+    """As much of a Dataset as tables use. Each block is a task."""
+
+    def __init__(self, blocks: Callable[[], list[pa.Table]], context: Any = None, **operator: Any) -> None:
+        self._blocks = blocks
+        self.context = (context or DataContext.get_current()).copy()
+        self._logical_plan = SimpleNamespace(dag=SimpleNamespace(**{"input_dependencies": []} | operator))
+
+    @classmethod
+    def of(cls, *blocks: pa.Table) -> LocalDataset:
+        return cls(lambda: list(blocks))
+
+    @classmethod
+    def reading(cls, source: TopicDatasource, options: Any) -> LocalDataset:
+        """In the place of ``dataset_of``."""
+        ds: Any = cls(
+            lambda: [rows for task in source.get_read_tasks(1) for rows in task()], datasource=source
+        )
+        ReadNote(source.group, None if source.typed is None else source.typed.described).attach(ds)
+        return ds
+
+    def map_batches(self, fn: Callable[[Any], Any], batch_format: str = "numpy") -> LocalDataset:
+        def mapped(rows: pa.Table) -> pa.Table:
+            return BlockAccessor.batch_to_block(
+                fn(BlockAccessor.for_block(rows).to_batch_format(batch_format))
+            )
+
+        operator = {"input_dependencies": [self._logical_plan.dag], "fn": fn, "batch_format": batch_format}
+        return LocalDataset(lambda: [*map(mapped, self._blocks())], self.context, **operator)
+
+    def materialize(self) -> LocalDataset:
+        blocks = self._blocks()
+        return LocalDataset(lambda: blocks, self.context)
+
+    def count(self) -> int:
+        return sum(map(len, self._blocks()))
+
+    def column(self, name: str) -> list[Any]:
+        return [each for rows in self._blocks() for each in rows[name].to_pylist()]
+
+    def write_datasink(self, sink: Any) -> None:
+        returned = [sink.write([rows], SimpleNamespace(task_idx=0, kwargs={})) for rows in self._blocks()]
+        sink.on_write_complete(SimpleNamespace(write_returns=returned))
+
+
+class Feed:
+    """A topic and its table. Topic and group have the name of the test's folder."""
+
+    def __init__(self, log: raftlog.Log, folder: Path, kind: str) -> None:
+        self.log, self.name, self.lake = log, folder.name, Lake(kind, folder)
+        log.create_topic(self.name)
+
+    def send(self, *values: str | None, key: bytes | None = None) -> None:
+        with self.log.producer() as producer:
+            for value in values:
+                producer.send(self.name, value and value.encode(), key=key)
+
+    def run(self, reading: Any = None, through: Any = None, **options: Any) -> None:
+        """To the end of the topic. ``through`` makes the Dataset to write of each batch."""
+        reading = {"schema": "json", "record_columns": []} | (reading or {})
+        options = ({} if self.lake.kind == "parquet" else {"create": True}) | options
+        for batch in raftlog.stream(self.name, group=self.name, until="end", log=self.log, **reading):
+            commit = (self.name, raftlog.offsets_of(batch))
+            self.lake.write(through(batch) if through else batch, commit=commit, log=self.log, **options)

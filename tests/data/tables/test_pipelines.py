@@ -1,0 +1,30 @@
+"""From a topic into a table: no record is lost, doubled or changed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+import raftlog
+from raftlog.data import streaming
+from tests.data.tables.local_kit import Feed, LocalDataset
+
+
+def kinds(*names: str) -> Any:
+    return pytest.mark.parametrize("feed", names, indirect=True)
+
+
+@pytest.fixture
+def feed(request: Any, log: raftlog.Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Feed:
+    monkeypatch.setattr(streaming, "dataset_of", LocalDataset.reading)
+    return Feed(log, tmp_path, request.param)
+
+
+@kinds("iceberg", "delta")
+def test_rows_without_any_value_are_rows(feed: Feed) -> None:
+    feed.send('{"b": null}', None)
+    feed.run({"on_error": "raise"}, create=pa.schema({"a": pa.int64()}))
+    assert feed.lake.rows("a") == [(None,), (None,)]
