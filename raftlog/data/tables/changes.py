@@ -22,6 +22,7 @@ TOMBSTONE: Final = "_tombstone"
 RECORD_KEY: Final = "_key"
 _ERROR: Final = "_error"
 _ROW: Final = "raftlog.row"
+_EVENT: Final = ("op", "before", "after")
 _UPSERTS: Final = ("c", "r", "u")
 """Debezium's operations create, read (in a snapshot) and update."""
 
@@ -231,12 +232,29 @@ def _fields_of(column: pa.ChunkedArray) -> dict[str, pa.ChunkedArray]:
     return dict(zip((each.name for each in column.type), column.flatten(), strict=True))
 
 
+def _of_both(
+    bare: dict[str, pa.ChunkedArray], wrapped: dict[str, pa.ChunkedArray]
+) -> dict[str, pa.ChunkedArray]:
+    """The columns of events of which some are in a payload: the connector's setting has changed."""
+    if "op" not in wrapped:
+        return bare
+    parts = [pa.table({name: each[name] for name in _EVENT if name in each}) for each in (bare, wrapped)]
+    try:
+        both = pa.concat_tables(parts, promote_options="permissive")
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError) as error:
+        raise InvalidRecord(f"events with and without 'payload' have different types: {error}") from error
+    count = len(bare["op"])
+    events = both.take(np.arange(count) + count * wrapped["op"].is_valid().to_numpy())
+    return dict(zip(events.column_names, events.columns, strict=True))
+
+
 def _of_debezium(events: pa.Table, key: Sequence[str]) -> tuple[pa.Table, np.ndarray]:
     """The rows of change events. The tombstone that follows a deletion says nothing new."""
     _refuse_unfit(events)
     columns = dict(zip(events.column_names, events.columns, strict=True))
-    if "op" not in columns and "payload" in columns:  # JSON with its schema in each value
-        columns = _fields_of(columns["payload"])
+    if "payload" in columns:  # JSON with its schema in each value
+        wrapped = _fields_of(columns["payload"])
+        columns = _of_both(columns, wrapped) if "op" in columns else wrapped
     if "op" not in columns:
         if any(not name.startswith("_") and name not in RECORD.names for name in columns):
             raise ConfigError(f"Debezium's events have a column 'op', and these have {', '.join(columns)}")

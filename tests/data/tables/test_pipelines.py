@@ -28,3 +28,16 @@ def test_rows_without_any_value_are_rows(feed: Feed) -> None:
     feed.send('{"b": null}', None)
     feed.run({"on_error": "raise"}, create=pa.schema({"a": pa.int64()}))
     assert feed.lake.rows("a") == [(None,), (None,)]
+
+
+@kinds("delta")
+def test_events_with_and_without_payload(feed: Feed) -> None:
+    feed.send(
+        '{"payload": {"op": "c", "after": {"id": 1, "city": "Bonn"}}}',
+        '{"op": "c", "after": {"id": 2, "zip": 5}}',
+        '{"op": "c", "after": {"id": 3}}',
+        '{"payload": {"op": "d", "before": {"id": 3}}}',
+        None,
+    )
+    feed.run(key="id", changes="debezium")
+    assert feed.lake.rows("id", "city", "zip") == [(1, "Bonn", None), (2, None, 5)]
