@@ -54,7 +54,8 @@ def _projected(batch: pa.RecordBatch, given: Schema, wanted: Schema, **options: 
 def files_with(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> list[DataFile]:
     """Write rows that fit a table to new files, of its partitions and its size of files."""
     schema, properties = metadata.schema(), metadata.properties
-    given, stored = arrow.pyarrow_to_schema(rows.schema, schema.name_mapping), sanitize_column_names(schema)
+    named = pa.schema(each.remove_metadata() for each in rows.schema)  # ids there are those of another table
+    given, stored = arrow.pyarrow_to_schema(named, schema.name_mapping), sanitize_column_names(schema)
     kind = FileFormat(properties.get(TableProperties.WRITE_FILE_FORMAT, "parquet"))
     model, locations = FileFormatFactory.get(kind), load_location_provider(metadata.location, properties)
 

@@ -41,3 +41,11 @@ def test_events_with_and_without_payload(feed: Feed) -> None:
     )
     feed.run(key="id", changes="debezium")
     assert feed.lake.rows("id", "city", "zip") == [(1, "Bonn", None), (2, None, 5)]
+
+
+@kinds("iceberg")
+def test_ids_of_another_table_do_not_count(feed: Feed) -> None:
+    fields = [pa.field(name, pa.int64(), metadata={"PARQUET:field_id": n}) for name, n in ("b1", "a2")]
+    rows = LocalDataset.of(pa.table({"b": [20], "a": [10]}, pa.schema(fields)))
+    feed.lake.write(rows, create=pa.schema({"a": pa.int64(), "b": pa.int64()}))
+    assert feed.lake.rows("a", "b") == [(10, 20)]
