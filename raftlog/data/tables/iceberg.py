@@ -31,6 +31,7 @@ try:
     from pyiceberg.catalog import Catalog, load_catalog
     from pyiceberg.expressions import AlwaysTrue
     from pyiceberg.io.pyarrow import UnsupportedPyArrowTypeException
+    from pyiceberg.schema import sanitize_column_names
 
     from raftlog.data.tables.iceberg_positions import MAIN, Keeper, head_of
 except ImportError as error:
@@ -304,9 +305,10 @@ class IcebergTable:
                 _create(self._catalog, self.name, self._creation.columns(schema), self._creation.partition_by)
                 table = self._load()
             if fields := additional_fields(schema, table.schema().as_arrow(), integers=True):
-                with table.update_schema() as update:
+                with table.transaction() as txn:
                     try:
-                        update.union_by_name(pa.schema(fields), table.format_version)
+                        txn.update_schema().union_by_name(pa.schema(fields), table.format_version).commit()
+                        _check_names(txn.table_metadata)
                     except Exception as error:
                         raise ConfigError(f"{self} cannot have the columns of these rows: {error}") from error
 
@@ -322,6 +324,11 @@ def _catalog_of(given: AnyCatalog) -> Catalog:
     return load_catalog(given)
 
 
+def _check_names(metadata: TableMetadata) -> None:
+    """Raise ValueError if files cannot have the columns: there ``a b`` is ``a_x20b``, and none is empty."""
+    sanitize_column_names(metadata.schema())
+
+
 def _create(catalog: Catalog, name: str, schema: pa.Schema, partition_by: Sequence[str]) -> None:
     """Create a table, and its namespace, in one commit with its partitioning."""
     fields = [partition_field(each) for each in partition_by]
@@ -332,6 +339,7 @@ def _create(catalog: Catalog, name: str, schema: pa.Schema, partition_by: Sequen
         with txn.update_spec() as spec:
             for column, transform in fields:
                 spec.add_field(column, transform)
+        _check_names(txn.table_metadata)
     except (TypeError, ValueError, UnsupportedPyArrowTypeException) as error:
         raise ConfigError(f"table {name} cannot be made for these rows: {error}") from error
     txn.commit_transaction()

@@ -10,6 +10,7 @@ import pytest
 
 import raftlog
 from raftlog.data import streaming
+from raftlog.errors import ConfigError
 from tests.data.tables.local_kit import Feed, LocalDataset
 
 
@@ -49,3 +50,13 @@ def test_ids_of_another_table_do_not_count(feed: Feed) -> None:
     rows = LocalDataset.of(pa.table({"b": [20], "a": [10]}, pa.schema(fields)))
     feed.lake.write(rows, create=pa.schema({"a": pa.int64(), "b": pa.int64()}))
     assert feed.lake.rows("a", "b") == [(10, 20)]
+
+
+@kinds("iceberg")
+@pytest.mark.parametrize("names", [[""], ["a b", "a_x20b"]])
+def test_a_name_that_files_cannot_have_does_not_spoil_the_table(feed: Feed, names: list[str]) -> None:
+    for _ in ("a new table", "one that exists"):
+        with pytest.raises(ConfigError):
+            feed.lake.write(LocalDataset.of(pa.table({name: [1] for name in names})), create=True)
+        feed.lake.write(LocalDataset.of(pa.table({"n": [1]})), create=True)
+    assert feed.lake.table().to_pydict() == {"n": [1, 1]}
