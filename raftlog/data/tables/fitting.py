@@ -143,17 +143,17 @@ def _wider(present: Kind, kind: Kind, integers: bool) -> Kind:
 
 def extended(target: pa.Schema, schema: pa.Schema) -> pa.Schema:
     """Columns that keep their types, with the columns and parts of columns that others have in addition."""
-    new = [each for each in schema if each.name in target.names or _known(each.type) is not None]
-    return pa.schema(list(_extended(pa.struct(list(target)), pa.struct(new))))
+    return pa.schema(list(_extended(pa.struct(list(target)), pa.struct(list(schema)))))
 
 
 def _extended(present: Kind, kind: Kind) -> Kind:
     if kinds.is_null(present):
-        return kind
+        return present if _known(kind) is None else _with_values(kind)
     if kinds.is_struct(present) and kinds.is_struct(kind):
         parts = {part.name: part.type for part in present}
+        new = [part for part in kind if part.name in parts or _known(part.type) is not None]
         return pa.struct(
-            parts | {part.name: _extended(parts.get(part.name, pa.null()), part.type) for part in kind}
+            parts | {part.name: _extended(parts.get(part.name, pa.null()), part.type) for part in new}
         )
     if _is_list(present) and _is_list(kind):
         element = _extended(present.value_type, kind.value_type)
@@ -162,6 +162,18 @@ def _extended(present: Kind, kind: Kind) -> Kind:
         item = _extended(present.item_type, kind.item_type)
         return present if item == present.item_type else pa.map_(present.key_type, item)
     return present
+
+
+def _with_values(kind: Kind) -> Kind:
+    """A type without the parts that are nothing but null or ``{}``, which Parquet cannot write."""
+    if kinds.is_struct(kind):
+        parts = [part for part in kind if _known(part.type) is not None]
+        return pa.struct(part.with_type(_with_values(part.type)) for part in parts)
+    if _is_list(kind) and (element := _with_values(kind.value_type)) != kind.value_type:
+        return pa.list_(element)
+    if kinds.is_map(kind) and (item := _with_values(kind.item_type)) != kind.item_type:
+        return pa.map_(kind.key_type, item)
+    return kind
 
 
 def _known(kind: Kind) -> Kind | None:

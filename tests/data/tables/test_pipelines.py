@@ -60,3 +60,11 @@ def test_a_name_that_files_cannot_have_does_not_spoil_the_table(feed: Feed, name
             feed.lake.write(LocalDataset.of(pa.table({name: [1] for name in names})), create=True)
         feed.lake.write(LocalDataset.of(pa.table({"n": [1]})), create=True)
     assert feed.lake.table().to_pydict() == {"n": [1, 1]}
+
+
+@kinds("parquet")
+def test_empty_objects_inside_others(feed: Feed) -> None:
+    for value in ('{"id": 1, "s": [{"x": 1, "e": {}}]}', '{"id": 2, "s": [{"e": {"a": 2}, "f": {}}]}'):
+        feed.send(value)
+        feed.run()
+    assert feed.lake.rows("id", "s") == [(1, [{"x": 1, "e": None}]), (2, [{"x": None, "e": {"a": 2}}])]
