@@ -17,6 +17,7 @@ from raftlog.data.sink import all_or_nothing
 from raftlog.data.tables.changes import Changes, Keyed, combined
 from raftlog.data.tables.creation import Creation
 from raftlog.data.tables.fitting import fit, lacking, with_columns
+from raftlog.data.tables.writing import Unmade
 from raftlog.data.typed import plain_column
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.schemas.inferring import never
@@ -83,6 +84,7 @@ class _Result:
     changes: list[Changes] = field(default_factory=list)
     lacking: list[pa.Field] = field(default_factory=list)
     """Columns that the table has to get. If there are any, the rest does not count."""
+    has_rows: bool = False
 
 
 class _Sink(Datasink[_Result]):
@@ -135,6 +137,7 @@ class _Sink(Datasink[_Result]):
                 kept = rows.filter(~deletes) if deletes.any() else rows
                 if not len(kept) and not (len(rows) and set(self._keyed.key) <= set(columns.names)):
                     continue  # nothing to write, and nothing that could be deleted
+            result.has_rows = True
             found = lacking(kept, columns, files is not None and files.widens) if len(kept) else []
             result.lacking += [each for each in found if each not in result.lacking]
             if result.lacking or files is None:
@@ -152,6 +155,7 @@ class _Sink(Datasink[_Result]):
             self.result.files += each.files
             self.result.changes += each.changes
             self.result.lacking += each.lacking
+            self.result.has_rows |= each.has_rows
 
 
 class TasksTarget(Generic[W]):
@@ -185,9 +189,9 @@ class TasksTarget(Generic[W]):
     def positions(self, step: Step) -> Positions:
         return self._table.positions(step)
 
-    def write(self, ds: ray.data.Dataset) -> W | None:
+    def write(self, ds: ray.data.Dataset) -> W | Unmade:
         """Run a Dataset until the table has all columns of its rows. Often only the rows show them, so new
-        columns cost a run. None: there is no table, and no row of which to make one."""
+        columns cost a run."""
         added: list[pa.Schema] = []
         while True:
             files = self._files_of(self._table)
@@ -204,7 +208,7 @@ class TasksTarget(Generic[W]):
             if result.lacking:
                 self._add(schema_for(result.lacking), added)
             elif files is None:
-                return None
+                return Unmade(result.has_rows)
             else:
                 return (
                     files.changed(combined(result.changes)) if result.changes else files.written(result.files)
@@ -227,8 +231,8 @@ class TasksTarget(Generic[W]):
         logger.info("%s gets the columns that these rows have: %s", self, ", ".join(schema.names))
         self._table.add_columns(schema)
 
-    def append(self, written: W | None, step: Step | None) -> None:
-        if written is not None:
+    def append(self, written: W | Unmade, step: Step | None) -> None:
+        if not isinstance(written, Unmade):
             self._table.append(written, step)
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from raftlog.client.extension import LOOKUP_TIMEOUT_S, client_of, connect
@@ -38,6 +38,14 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftlog.data")
 
 W = TypeVar("W")
+
+
+@dataclass(frozen=True, slots=True)
+class Unmade:
+    """Instead of files: there is no table yet, and no value of which to make one."""
+
+    has_rows: bool
+    """There were rows of nothing but nulls."""
 
 
 class Target(Protocol[W]):
@@ -150,6 +158,8 @@ class _Write:
             if self._batches and given.starts.keys() - self._followed.keys():
                 self._follow(given.starts, offsets.starts)  # the next run might begin at another "latest"
             self._target.append(written, step)
+            if written == Unmade(has_rows=False):  # it lacks nothing, so it may as well begin behind them
+                self._begins = dict(offsets)
         self._tell_streams(offsets)
         self._siblings[self._table] = given.starts | self._origins()
         self._follow(given.starts if self._batches and not self._is_alone() else offsets, offsets)

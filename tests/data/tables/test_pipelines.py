@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 
 import raftlog
@@ -68,3 +69,21 @@ def test_empty_objects_inside_others(feed: Feed) -> None:
         feed.send(value)
         feed.run()
     assert feed.lake.rows("id", "s") == [(1, [{"x": 1, "e": None}]), (2, [{"x": None, "e": {"a": 2}}])]
+
+
+@kinds("delta")
+def test_the_first_batches_have_no_row_for_the_table(feed: Feed) -> None:
+    def late(batch: LocalDataset) -> LocalDataset:
+        return batch.map_batches(lambda rows: rows.filter(pc.field("id") > 1), "pyarrow").materialize()
+
+    feed.send(*(f'{{"id": {number}}}' for number in range(3)))
+    feed.run({"max_rows": 1}, late)
+    assert feed.lake.rows("id") == [(2,)]
+
+
+@kinds("delta")
+def test_rows_of_nulls_wait_for_their_table(feed: Feed) -> None:
+    for value in ('{"id": null}', '{"id": 1}'):
+        feed.send(value)
+        feed.run({"on_error": "raise"})
+    assert feed.lake.rows("id") == [(1,), (None,)]
