@@ -130,7 +130,8 @@ def _values(table: pa.Table, layout: Layout) -> pa.LargeBinaryArray:
     others += [column for column, name in origin.naming.record.items() if column != name]
     marks = f"_{TOMBSTONE}"
     tombstones = marks if marks in others and marks in table.column_names else None
-    return values_of(origin.restore(table), layout.schema, others, tombstones)
+    rows = origin.restore(table, {} if layout.schema is None else None)
+    return values_of(rows, layout.schema, others, tombstones)
 
 
 def _keys(table: pa.Table, layout: Layout, name: str) -> pa.LargeBinaryArray:
@@ -138,7 +139,10 @@ def _keys(table: pa.Table, layout: Layout, name: str) -> pa.LargeBinaryArray:
     if keys is None:
         return _bytes(table, name, "key")
     _column(table, name, "key")
-    return keys_of(table if layout.origin is None else layout.origin.restore(table), name, keys)
+    if layout.origin is not None:
+        column = layout.origin.restore(table.select([name]), {} if keys == "json" else None).column(0)
+        table = table.set_column(table.column_names.index(name), name, column)
+    return keys_of(table, name, keys)
 
 
 def _column(table: pa.Table, name: str, what: str) -> pa.ChunkedArray:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftlog.data.naming import Naming
 from raftlog.data.read_note import note_of
-from raftlog.data.restoring import restored
+from raftlog.data.restoring import check_digits, restored
 from raftlog.data.source import sources_of
 from raftlog.record.arrow import pa
 from raftlog.schemas.inferring import with_room
@@ -40,9 +40,21 @@ class Origin:
     exact: frozenset[str] = frozenset()
     """Columns of the table whose integers have to stay integers."""
 
-    def restore(self, rows: pa.Table) -> pa.Table:
-        """The rows with what numpy has lost of them."""
-        return restored(rows, self.schema) if self.through_numpy and self.schema is not None else rows
+    def restore(self, rows: pa.Table, wanted: Mapping[str, pa.DataType] | None = None) -> pa.Table:
+        """The rows with what numpy has lost of them.
+
+        Args:
+            wanted: the types that some columns are going to get. None: a schema says it for all.
+
+        Raises:
+            InvalidRecord: integers have lost digits.
+        """
+        if not self.through_numpy or self.schema is None:
+            return rows
+        rows = restored(rows, self.schema)
+        if wanted is not None:
+            check_digits(rows, self.schema, wanted)
+        return rows
 
     def for_table(self, rows: pa.Table, table: pa.Schema) -> pa.Table:
         """The rows as they go into a table with these columns."""
@@ -50,7 +62,8 @@ class Origin:
             return rows
         columns, present = rows.column_names, dict(zip(table.names, table.types, strict=True))
         names = self.naming.in_table(columns, present, self.needed)
-        rows = self.restore(rows).rename_columns(names)
+        wanted = {one: present[other] for one, other in zip(columns, names, strict=True) if other in present}
+        rows = self.restore(rows, wanted).rename_columns(names)
         for number, (column, name) in enumerate(zip(columns, names, strict=True)):
             if column in self.shapes and name not in self.exact:
                 given = rows.column(number)

@@ -5,12 +5,24 @@ numpy has no null among numbers, so null becomes NaN and integers become doubles
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from typing import Final, TypeAlias
 
 import pyarrow.compute as pc
 
+from raftlog.errors import InvalidRecord
 from raftlog.record.arrow import pa
+from raftlog.schemas.fields import is_list
 from raftlog.schemas.json_rows import EXACT_MAX
+
+Column: TypeAlias = pa.Array | pa.ChunkedArray
+Path: TypeAlias = tuple[str | None, ...]
+"""To a part of a column: the names of fields, and None for the items of a list."""
+
+KEEP: Final = "map_batches(…, batch_format='pyarrow') keeps columns as they are"
+"""What to do about columns that numpy lacks."""
+LOSES_DIGITS: Final = f"integers from 2**53 on lose digits in a double; {KEEP}"
 
 
 def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:
@@ -22,6 +34,45 @@ def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:
         if _has_floats(field.type) or pa.types.is_temporal(field.type):
             rows = rows.set_column(number, field.name, _column(given.combine_chunks(), before))
     return rows
+
+
+def check_digits(rows: pa.Table, read: pa.Schema, wanted: Mapping[str, pa.DataType]) -> None:
+    """Raise InvalidRecord if restored rows still have doubles for integers, because these were too large.
+
+    Args:
+        wanted: the types to which columns are going to be cast. Whoever casts sees to those.
+    """
+    for name, column in zip(rows.column_names, rows.columns, strict=True):
+        for path, numbers in large_floats(column) if name in read.names else ():
+            was_integer = pa.types.is_integer(type_at(read.field(name).type, path))
+            is_new = pa.types.is_null(type_at(wanted.get(name, pa.null()), path))
+            if was_integer and is_new and numbers.null_count:
+                raise InvalidRecord(f"column {name!r}: {LOSES_DIGITS}")
+
+
+def large_floats(column: Column, path: Path = ()) -> Iterator[tuple[Path, Column]]:
+    """The parts of a column with floats of which one is too large to say which integer it was."""
+    kind = column.type
+    if pa.types.is_floating(kind):
+        if pc.any(pc.greater_equal(pc.abs(column.cast(pa.float64())), float(EXACT_MAX))).as_py():
+            yield path, column
+    elif pa.types.is_struct(kind) and _has_floats(kind):
+        for part, values in zip(kind, column.flatten(), strict=True):
+            yield from large_floats(values, (*path, part.name))
+    elif is_list(kind) and _has_floats(kind):
+        yield from large_floats(pc.list_flatten(column), (*path, None))
+
+
+def type_at(kind: pa.DataType, path: Path) -> pa.DataType:
+    """A part of a type. Null: it has none there."""
+    for name in path:
+        if name is None and is_list(kind):
+            kind = kind.value_type
+        elif name is not None and pa.types.is_struct(kind) and kind.get_field_index(name) >= 0:
+            kind = kind.field(name).type
+        else:
+            return pa.null()
+    return kind
 
 
 def _has_floats(kind: pa.DataType) -> bool:

@@ -17,6 +17,7 @@ import pyarrow.compute as pc
 
 from raftlog.data.naming import ERROR, RAW_KEY, TOMBSTONE, VALUE, Naming, column_for
 from raftlog.data.read_note import Columns
+from raftlog.data.restoring import KEEP, LOSES_DIGITS, large_floats, type_at
 from raftlog.errors import ConfigError, DeserializationError, InvalidRecord
 from raftlog.record.arrow import np, pa
 from raftlog.record.columns import SCHEMA
@@ -32,8 +33,6 @@ logger = logging.getLogger("raftlog.data")
 
 OnError: TypeAlias = Literal["column", "raise", "dead-letters"]
 
-KEEP: Final = "map_batches(…, batch_format='pyarrow') keeps columns as they are"
-"""What to do about columns that numpy lacks."""
 _PLACE: Final = ("topic", "partition", "offset")
 
 
@@ -319,10 +318,10 @@ def integers_again(column: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> p
     Raises:
         pyarrow.ArrowInvalid: a number is so large that it may have lost digits on the way.
     """
+    if any(pa.types.is_integer(type_at(wanted, path)) for path, _ in large_floats(column)):
+        raise pa.ArrowInvalid(LOSES_DIGITS)
     if not (pa.types.is_floating(column.type) and pa.types.is_integer(wanted)):
         return column
-    if pc.any(pc.greater_equal(pc.abs(column.cast(pa.float64())), float(2**53))).as_py():
-        raise pa.ArrowInvalid(f"integers from 2**53 on lose digits in a {column.type}; {KEEP}")
     return pc.if_else(pc.is_nan(column), pa.scalar(None, column.type), column)
 
 

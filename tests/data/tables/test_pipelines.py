@@ -11,7 +11,7 @@ import pytest
 
 import raftlog
 from raftlog.data import streaming
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, InvalidRecord
 from tests.data.tables.local_kit import Feed, LocalDataset
 
 
@@ -87,3 +87,23 @@ def test_rows_of_nulls_wait_for_their_table(feed: Feed) -> None:
         feed.send(value)
         feed.run({"on_error": "raise"})
     assert feed.lake.rows("id") == [(1,), (None,)]
+
+
+@kinds("parquet")
+@pytest.mark.parametrize("value", ['{"id": %s}', '{"s": {"id": %s}}', '{"ids": [%s]}'])
+@pytest.mark.parametrize("exists", [False, True])
+def test_integers_lose_no_digits_in_numpy(feed: Feed, value: str, exists: bool) -> None:
+    if exists:
+        feed.send(value % 1)
+        feed.run()
+    feed.send(value % (2**53 + 1), value % "null")
+    with pytest.raises(InvalidRecord, match="lose digits"):
+        feed.run(through=lambda batch: batch.map_batches(lambda same: same))
+
+
+@kinds("parquet")
+def test_large_doubles_may_be_made_of_integers(feed: Feed) -> None:
+    feed.send('{"n": 1}', '{"n": null}')
+    doubles = pa.schema({"n": pa.float64()})
+    feed.run(through=lambda batch: batch.map_batches(lambda rows: {"n": rows["n"] * 1e20}), create=doubles)
+    assert feed.lake.rows("n") == [(1e20,), (None,)]
