@@ -52,9 +52,25 @@ def _cast(given: pa.ChunkedArray, wanted: Kind) -> pa.ChunkedArray:
     """Cast, and raise ArrowInvalid also where pyarrow rounds."""
     if kinds.is_integer(given.type) and kinds.is_decimal(wanted):  # it would demand room for any integer
         given = given.cast(pa.decimal256(20 + wanted.scale, wanted.scale))
-    column = given.cast(wanted)
+    column = given.cast(_on_the_way(given.type, wanted)).cast(wanted)
     _check_rounding(given, column)
     return column
+
+
+def _on_the_way(given: Kind, wanted: Kind) -> Kind:
+    """A type with text for decimals that become floats: pyarrow's own cast does not find the nearest."""
+    if kinds.is_struct(given) and kinds.is_struct(wanted):
+        parts = {part.name: part.type for part in wanted}
+        return pa.struct(
+            part.with_type(_on_the_way(part.type, parts.get(part.name, part.type))) for part in given
+        )
+    if _is_list(given) and _is_list(wanted):
+        element = _on_the_way(given.value_type, wanted.value_type)
+        return given if element == given.value_type else pa.large_list(element)
+    if kinds.is_map(given) and kinds.is_map(wanted):
+        item = _on_the_way(given.item_type, wanted.item_type)
+        return given if item == given.item_type else pa.map_(given.key_type, item)
+    return pa.string() if kinds.is_decimal(given) and kinds.is_floating(wanted) else given
 
 
 def _check_rounding(given: pa.ChunkedArray, cast: pa.ChunkedArray) -> None:
@@ -72,6 +88,9 @@ def _check_rounding(given: pa.ChunkedArray, cast: pa.ChunkedArray) -> None:
     elif kinds.is_timestamp(given.type) and kinds.is_date(cast.type):
         if not cast.cast(given.type).equals(given):
             raise pa.ArrowInvalid("a time is no day")
+    elif kinds.is_decimal(given.type) and kinds.is_floating(cast.type):
+        if not cast.cast(pa.string()).cast(given.type).equals(given):
+            raise pa.ArrowInvalid("a number has more digits; round the column yourself")
     elif kinds.is_floating(given.type) and (kinds.is_decimal(cast.type) or kinds.is_floating(cast.type)):
         back = (cast.cast(pa.string()) if kinds.is_decimal(cast.type) else cast).cast(given.type)
         rounded = given.filter(pc.and_not(pc.not_equal(back, given), pc.is_nan(given)))

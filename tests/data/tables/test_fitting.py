@@ -167,3 +167,16 @@ def test_a_new_field_does_not_change_its_neighbours() -> None:
     table = pa.schema({"s": pa.struct({"a": pa.float64()})})
     (field,) = additional_fields(pa.schema({"s": pa.struct({"a": pa.int64(), "b": pa.string()})}), table)
     assert field.type == pa.struct({"a": pa.float64(), "b": pa.string()})
+
+
+@pytest.mark.parametrize("wrap", [lambda it: it, lambda it: [{"due": it}]])
+def test_decimals_become_floats_with_the_same_digits(wrap: Any) -> None:
+    texts = [f"0.{cents:02}" for cents in range(100)] + ["0.00000001", "1" + "0" * 22]
+    wanted = pa.table({"it": [wrap(float(each)) for each in texts]})
+    for some in (slice(100), slice(None)):
+        assert (
+            fit(pa.table({"it": [wrap(Decimal(each)) for each in texts[some]]}), wanted.schema)
+            == wanted[some]
+        )
+    with pytest.raises(InvalidRecord, match="more digits"):
+        fit(pa.table({"it": [wrap(Decimal("12345678901234567.89"))]}), wanted.schema)
