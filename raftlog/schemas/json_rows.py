@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal, InvalidOperation
 from math import inf, isfinite, isinf
+from sys import float_info
 from typing import Any, Final, TypeAlias
 
 from raftlog.record.arrow import np, pa
@@ -24,8 +25,10 @@ _LARGEST: Final = {
 }
 EXACT_MAX: Final = 2**53
 """Up to here a double has every integer."""
+_DIGITS_KEPT: Final = 15
 BOM: Final = b"\xef\xbb\xbf"
 """Some programs write it at the beginning of a text."""
+_compact: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
 class Unfit(ValueError):
@@ -40,16 +43,11 @@ def decode_with(field: Field, more_fields: bool = True) -> Decode:
         more_fields: allow other fields, which are left out.
     """
     convert = _struct(field, more_fields)
-    keeps_digits = _has_decimals(field)
 
     def decode(value: bytes) -> dict[str, Any]:
-        return convert(load(value, keeps_digits), "")  # type: ignore[no-any-return]
+        return convert(load(value, keeps_digits=True), "")  # type: ignore[no-any-return]
 
     return decode
-
-
-def _has_decimals(field: Field) -> bool:
-    return pa.types.is_decimal(field.type) or any(map(_has_decimals, field.children))
 
 
 class _Written(float):
@@ -59,17 +57,32 @@ class _Written(float):
     digits: str
 
 
-def _written(text: str) -> _Written:
-    number = _Written(_finite(text))
-    number.digits = text
-    return number
+def _written(text: str) -> float:
+    """A float whose ``repr`` is this number, or else one that knows its digits."""
+    number = _finite(text)
+    if (len(text) <= _DIGITS_KEPT and abs(number) >= float_info.min) or _are_same(repr(number), text):
+        return number
+    written = _Written(number)
+    written.digits = text
+    return written
+
+
+def _are_same(one: str, other: str) -> bool:
+    try:
+        return one == other or Decimal(one) == Decimal(other)
+    except InvalidOperation:  # an exponent with dozens of digits
+        return False
+
+
+def _digits(number: float | str) -> str:
+    return number.digits if isinstance(number, _Written) else str(number)
 
 
 def load(value: bytes, keeps_digits: bool = False) -> Any:
     """What a text of JSON means.
 
     Args:
-        keeps_digits: numbers may become decimals.
+        keeps_digits: numbers may become decimals, integers or texts.
 
     Raises:
         Unfit: it is none.
@@ -180,8 +193,8 @@ def _map(field: Field) -> _Convert:
 
 
 def _integer(value: Any, where: str, kind: pa.DataType) -> int:
-    if isinstance(value, float) and value.is_integer():
-        value = int(value)
+    if isinstance(value, float) and (whole := _whole(value)) is not None:
+        value = whole
     elif isinstance(value, float):
         raise Unfit(f"{where} is a number with a fraction, not {kind}")
     if not isinstance(value, int) or isinstance(value, bool):
@@ -191,6 +204,16 @@ def _integer(value: Any, where: str, kind: pa.DataType) -> int:
     if not (-largest - 1 if is_signed else 0) <= value <= largest:
         raise Unfit(f"{where} does not fit into {kind}")
     return value
+
+
+def _whole(number: float) -> int | None:
+    """The integer that was written in this way, if it is one."""
+    if not number.is_integer():
+        return None
+    if abs(number) < EXACT_MAX:
+        return None if isinstance(number, _Written) else int(number)
+    written = Decimal(_digits(number))
+    return int(written) if written == int(written) else None
 
 
 def _float(value: Any, where: str, kind: pa.DataType) -> float:
@@ -213,7 +236,29 @@ def _exact(value: Any, where: str, kind: pa.DataType) -> float:
 
 
 def _json(value: Any) -> str:
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    try:
+        return _with_digits(value) if _has_written(value) else _compact(value)
+    except RecursionError as error:
+        raise Unfit("nested too deeply") from error
+
+
+def _has_written(value: Any) -> bool:
+    left = [value]
+    while left:
+        each = left.pop()
+        if isinstance(each, _Written):
+            return True
+        if isinstance(each, dict | list):
+            left += each.values() if isinstance(each, dict) else each
+    return False
+
+
+def _with_digits(value: Any) -> str:
+    if isinstance(value, dict):
+        return "{" + ",".join(f"{_compact(name)}:{_with_digits(each)}" for name, each in value.items()) + "}"
+    if isinstance(value, list):
+        return "[" + ",".join(map(_with_digits, value)) + "]"
+    return value.digits if isinstance(value, _Written) else _compact(value)
 
 
 def _boolean(value: Any, where: str, kind: pa.DataType) -> bool:
@@ -226,7 +271,7 @@ def _decimal(value: Any, where: str, kind: pa.DataType) -> Decimal:
     if isinstance(value, bool) or not isinstance(value, int | float | str):
         raise Unfit(f"{where} is {_named(value)}, not {kind}")
     try:
-        number = Decimal(value.digits if isinstance(value, _Written) else str(value))
+        number = Decimal(_digits(value))
         pa.scalar(number, kind)
     except (InvalidOperation, pa.ArrowInvalid, ValueError) as error:
         raise Unfit(f"{where} does not fit into {kind}") from error

@@ -187,3 +187,21 @@ def test_the_columns_of_earlier_batches_only_widen() -> None:
         1: "n is text, not double",
         2: "b is a number, not bool",
     }
+
+
+def written(numbers, present=None):
+    """What becomes of these texts of JSON in a field, and which of them do not fit."""
+    seen, given = Objects(), [b'{"x":%s}' % each.encode() for each in numbers]
+    seen.learn(given)
+    columns, reasons = schema_for(seen, present and {"x": present}).decode(pa.array(given))
+    return columns.flatten()[0].to_pylist(), [*reasons]
+
+
+def test_numbers_keep_their_digits_among_texts() -> None:
+    numbers = ["12345678901234567.89", '{"é":[1e-400,0.5,"a",null]}', "0.0", "true"]
+    assert written(numbers) == written(numbers, pa.string()) == (numbers, [])
+
+
+def test_integers_with_a_point_keep_their_digits() -> None:
+    numbers = ["9007199254740993.0", "1.23456789e18", "2.0", "9007199254740992.5", "1.00000000000000001"]
+    assert written(numbers, pa.int64()) == ([2**53 + 1, 123456789 * 10**10, 2, None, None], [3, 4])
