@@ -41,7 +41,7 @@ class Field:
     takes_any: bool = False
     """The column has texts as they are, and other values as texts of JSON."""
     is_exact: bool = False
-    """An integer of which a double would lose digits does not fit."""
+    """An integer of which a double would lose digits does not fit; with 32 bits, no such number does."""
     is_closed: bool = False
     """An object with other fields does not fit."""
     omits_null: bool = False

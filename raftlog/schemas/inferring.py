@@ -204,6 +204,8 @@ def _narrowest(shape: Shape) -> Field:
 
 def _plain(kind: pa.DataType) -> Field:
     field = field_of(pa.field("", kind))
+    if kind == pa.float32():
+        return replace(field, is_exact=True)
     return replace(field, is_exact=True, checks=(_is_small,)) if kind == pa.float64() else field
 
 

@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal, InvalidOperation
-from math import inf, isfinite, isinf
+from math import inf, isfinite, isinf, isnan
 from sys import float_info
 from typing import Any, Final, TypeAlias
 
@@ -25,6 +25,8 @@ _LARGEST: Final = {
 }
 EXACT_MAX: Final = 2**53
 """Up to here a double has every integer."""
+FLOAT_EXACT_MAX: Final = 2**24
+"""The same for 32 bits. Below it, a number also fits if its float is printed like it, as 0.1 is."""
 _DIGITS_KEPT: Final = 15
 BOM: Final = b"\xef\xbb\xbf"
 """Some programs write it at the beginning of a text."""
@@ -230,7 +232,11 @@ def _float(value: Any, where: str, kind: pa.DataType) -> float:
 
 def _exact(value: Any, where: str, kind: pa.DataType) -> float:
     number = _float(value, where, kind)
-    if isinstance(value, int) and number != value:
+    kept = number
+    if kind == pa.float32() and isfinite(number):
+        short = np.float32(number)
+        kept = number if abs(number) < FLOAT_EXACT_MAX and float(str(short)) == number else float(short)
+    if kept != value and not isnan(number):
         raise Unfit(f"{where} would lose digits in a {kind}")
     return number
 

@@ -15,7 +15,7 @@ from raftlog.record.arrow import Integers, np, pa
 from raftlog.schemas.fields import Field, doubtful, field_of, is_list, struct_of
 from raftlog.schemas.framing import without_ids
 from raftlog.schemas.json_parsing import JsonParser
-from raftlog.schemas.json_rows import Decode, Unfit, decode_with, struct_array
+from raftlog.schemas.json_rows import FLOAT_EXACT_MAX, Decode, Unfit, decode_with, struct_array
 from raftlog.schemas.json_writing import texts_of
 from raftlog.schemas.value_schema import Decoded, ValueSchema, take_rows
 
@@ -137,8 +137,17 @@ def _converted(array: pa.Array, field: Field) -> pa.Array:
         made = array.cast(kind, safe=False)
         if pc.any(pc.and_(pc.is_inf(made), pc.is_finite(array))).as_py():
             raise pa.ArrowInvalid(f"a number does not fit into {kind}")
+        if field.is_exact and not _are_kept(array, made):
+            raise pa.ArrowInvalid(f"a number may lose digits in a {kind}")
         return made
     return array if array.type == kind else array.cast(kind)
+
+
+def _are_kept(doubles: pa.Array, floats: pa.Array) -> bool:
+    """Whether all floats certainly say what the doubles were made of."""
+    printed = floats.cast(pa.string()).cast(doubles.type)
+    is_same = pc.or_(pc.equal(floats.cast(doubles.type), doubles), pc.equal(printed, doubles))
+    return not pc.any(pc.invert(pc.and_(is_same, pc.less(pc.abs(doubles), FLOAT_EXACT_MAX)))).as_py()
 
 
 def _mask(array: pa.Array) -> pa.BooleanArray | None:

@@ -205,3 +205,10 @@ def test_numbers_keep_their_digits_among_texts() -> None:
 def test_integers_with_a_point_keep_their_digits() -> None:
     numbers = ["9007199254740993.0", "1.23456789e18", "2.0", "9007199254740992.5", "1.00000000000000001"]
     assert written(numbers, pa.int64()) == ([2**53 + 1, 123456789 * 10**10, 2, None, None], [3, 4])
+
+
+@pytest.mark.parametrize("number", ["16777217", "123456790", "0.123456789012", "1e-60"])
+def test_floats_that_cannot_be_widened_round_nothing(number) -> None:
+    fitting = ["0.1", "0.10000000149011612", "19.99", "16777218", "null"]
+    assert written(fitting, pa.float32())[1] == []
+    assert written([*fitting, number], pa.float32())[1] == [5]
