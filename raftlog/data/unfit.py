@@ -7,8 +7,8 @@ if the program dies before it has committed the batch.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
@@ -70,13 +70,28 @@ def write_dead_letters(
             )
 
 
+def write_earlier_dead_letters(log: Log, source: TopicDatasource, starts: Mapping[Any, int]) -> None:
+    """Write the dead letters of a batch that has been moved to before these offsets. The schema may have
+    changed since the records there were read first.
+
+    Raises:
+        As :func:`raftlog.write_topic`.
+    """
+    typed, (_, spans, isolation) = source.declared, source.place
+    if typed is not None and typed.on_error == "dead-letters":
+        assert source.group is not None, "only streams have dead letters"
+        earlier = [each for each in spans if each.start < starts[each.name]]
+        cut = [each.between(each.start, min(each.end, starts[each.name])) for each in earlier]
+        write_dead_letters(log, cut, isolation, typed, source.group)
+
+
 def write_further_dead_letters(source: TopicDatasource, typed: TypedValues) -> None:
     """Write the dead letters that a batch has in addition if it is read in this way, as for a table.
 
     Raises:
         As :func:`raftlog.write_topic`.
     """
-    done, (bootstrap, spans, isolation) = source.declared, source.place
+    done, (bootstrap, spans, isolation) = source.typed, source.place
     if done is not None and typed.on_error == "dead-letters" and not _takes_the_same(typed, done):
         assert bootstrap is not None, "only streams have dead letters"
         assert source.group is not None, "only streams have dead letters"
@@ -85,7 +100,7 @@ def write_further_dead_letters(source: TopicDatasource, typed: TypedValues) -> N
 
 def _takes_the_same(typed: TypedValues, done: TypedValues) -> bool:
     """Whether the types differ only in doubles for integers that fit there."""
-    shapes = done.described.shapes
+    shapes, done = done.described.shapes, replace(done, marked=typed.marked)
     return typed.arrow_schema.names == done.arrow_schema.names and all(
         new.type == old.type
         or (old.name in shapes and new.type == with_room(old.name, old.type, shapes[old.name], None))

@@ -25,6 +25,7 @@ from raftlog.data.sink import check_commit
 from raftlog.data.source import TopicDatasource, sources_of
 from raftlog.data.spans import Offsets, find_spans, offsets_of_spans
 from raftlog.data.tables.positions import Place, Positions, Step
+from raftlog.data.unfit import write_earlier_dead_letters
 from raftlog.errors import OffsetOutOfRange, RaftlogError, StaleOffsets
 from raftlog.record.types import TopicPartition
 from raftlog.telemetry.visible import shell_command
@@ -236,6 +237,7 @@ class _Write:
             if starts := {name: at for name, at in self._begins.items() if read.get(name, at) != at}:
                 logger.info("%r goes on where %s is, not the group: %s", self._group, self._target, starts)
                 source.begin_at(self._log, starts)
+                write_earlier_dead_letters(self._log, source, read)
                 offsets = offsets | source.offsets
             for name, lost in source.lost.items():
                 logger.warning(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ import pyarrow.compute as pc
 import pytest
 
 import raftlog
-from raftlog.data import streaming
+from raftlog.data import streaming, unfit
 from raftlog.errors import ConfigError, InvalidRecord
 from tests.data.tables.local_kit import Feed, LocalDataset
 
@@ -107,3 +108,30 @@ def test_large_doubles_may_be_made_of_integers(feed: Feed) -> None:
     doubles = pa.schema({"n": pa.float64()})
     feed.run(through=lambda batch: batch.map_batches(lambda rows: {"n": rows["n"] * 1e20}), create=doubles)
     assert feed.lake.rows("n") == [(1e20,), (None,)]
+
+
+@pytest.fixture
+def letters(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """The values of the dead letters."""
+    found: list[bytes] = []
+    monkeypatch.setattr(unfit, "dataset_of", LocalDataset.reading)
+    monkeypatch.setattr(unfit, "write_topic", lambda ds, *_, **__: found.extend(ds.column("value")))
+    return found
+
+
+@kinds("parquet")
+def test_what_a_table_reads_again_may_be_a_dead_letter_now(feed: Feed, letters: list[bytes]) -> None:
+    feed.send('{"id": 1, "n": "many"}', '{"id": 2}')
+    feed.run({"schema": pa.schema({"id": pa.int64()}), "on_error": "dead-letters"})
+    shutil.rmtree(feed.lake.name)
+    feed.send('{"id": 3, "n": "few"}')
+    feed.run({"schema": pa.schema({"id": pa.int64(), "n": pa.int64()}), "on_error": "dead-letters"})
+    assert feed.lake.rows("id") == [(2,)]
+    assert sorted(letters) == [b'{"id": 1, "n": "many"}', b'{"id": 3, "n": "few"}']
+
+
+@kinds("delta")
+def test_a_new_column_repeats_no_dead_letter(feed: Feed, letters: list[bytes]) -> None:
+    feed.send('{"id": "a"}', '{"id": 1, "new": 1}')
+    feed.run({"on_error": "dead-letters"}, create=pa.schema({"id": pa.int64()}))
+    assert (feed.lake.rows("id", "new"), letters) == ([(1, 1)], [b'{"id": "a"}'])
