@@ -14,7 +14,7 @@ from ray.data.datasource import Datasink
 
 from raftlog.data.origin import Origin, prepare_for_table
 from raftlog.data.sink import all_or_nothing
-from raftlog.data.tables.changes import Changes, Keyed, combined
+from raftlog.data.tables.changes import RECORD_KEY, Changes, Keyed, combined
 from raftlog.data.tables.creation import Creation
 from raftlog.data.tables.fitting import fit, lacking, with_columns
 from raftlog.data.tables.writing import Unmade
@@ -101,6 +101,10 @@ class _Sink(Datasink[_Result]):
         self._files = files
         self._keyed = keyed
         self._columns = pa.schema([]) if files is None else files.columns
+        if files is None and keyed is not None and RECORD_KEY in keyed.key:
+            self._names = pa.schema({RECORD_KEY: pa.null()})  # as they will be when it exists
+        else:
+            self._names = self._columns
         self.result = _Result()
 
     def get_name(self) -> str:
@@ -117,7 +121,7 @@ class _Sink(Datasink[_Result]):
     def _named(self, rows: pa.Table) -> tuple[pa.Table, list[str]]:
         """Rows with the names that the table has for them, and the columns that are not for the table."""
         extra = [name for name in self._origin.added if name in rows.column_names]
-        named = self._origin.for_table(rows.drop_columns(extra), self._columns)
+        named = self._origin.for_table(rows.drop_columns(extra), self._names)
         added = [name for name in extra if name not in named.column_names]
         for name in added:
             named = named.append_column(name, rows.column(name))

@@ -135,3 +135,10 @@ def test_a_new_column_repeats_no_dead_letter(feed: Feed, letters: list[bytes]) -
     feed.send('{"id": "a"}', '{"id": 1, "new": 1}')
     feed.run({"on_error": "dead-letters"}, create=pa.schema({"id": pa.int64()}))
     assert (feed.lake.rows("id", "new"), letters) == ([(1, 1)], [b'{"id": "a"}'])
+
+
+@kinds("delta")
+def test_the_key_of_the_record_has_one_column(feed: Feed) -> None:
+    feed.send('{"n": 1}', key=b"a")
+    feed.run({"record_columns": None, "columns": ["key"], "on_error": "raise"}, key="_key")
+    assert feed.lake.table().to_pylist() == [{"_key": b"a", "n": 1}]
