@@ -12,7 +12,7 @@ import pyarrow as pa
 from raftlog.data.tables.delta import DeltaLog, Written, arrow_schema
 from raftlog.data.tables.running import TasksTarget
 from raftlog.data.tables.writing import write_table
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, InvalidRecord
 
 try:
     from ray.data._internal.datasource.delta_datasink import DeltaDatasink
@@ -59,6 +59,13 @@ class DeltaFiles(DeltaDatasink):
         return Written(files, self._table_id)
 
     def changed(self, changes: Changes) -> Written:
+        """Raises InvalidRecord for a key that the table would have as null, which equals no key."""
+        for name in set(self.partition_columns) & set(changes.deleted.column_names):
+            if {"", b""} & set(changes.rows.column(name).unique().to_pylist()):
+                raise InvalidRecord(
+                    f"column {name!r} is of the key, and is empty in some rows: for Delta that is null in a "
+                    "column by which it partitions"
+                )
         return Written([], self._table_id, changes)
 
 

@@ -142,3 +142,10 @@ def test_the_key_of_the_record_has_one_column(feed: Feed) -> None:
     feed.send('{"n": 1}', key=b"a")
     feed.run({"record_columns": None, "columns": ["key"], "on_error": "raise"}, key="_key")
     assert feed.lake.table().to_pylist() == [{"_key": b"a", "n": 1}]
+
+
+@kinds("delta")
+def test_an_empty_key_is_no_partition(feed: Feed) -> None:
+    feed.send('{"id": 1, "region": ""}')
+    with pytest.raises(InvalidRecord, match="is empty in some rows"):
+        feed.run(key=["id", "region"], partition_by="region")
