@@ -50,6 +50,14 @@ class DeltaFiles(DeltaDatasink):
             raise ConfigError(f"Ray cannot write to {table}: {error}") from error
 
     def write_rows(self, rows: pa.Table, ctx: Any) -> list[Any]:
+        """Raises InvalidRecord for bytes of which Ray cannot make the name of a partition."""
+        for name in self._partitions_of_bytes():
+            try:
+                rows.column(name).cast(pa.large_string())
+            except pa.ArrowInvalid as error:
+                raise InvalidRecord(
+                    f"column {name!r} has bytes that are no UTF-8, and Delta's partitions are texts"
+                ) from error
         # Ray would give the files of each attempt the same names, so one that was thought dead could write to
         # a file that is in the table.
         ctx.kwargs["write_uuid"] = uuid4().hex
@@ -60,13 +68,22 @@ class DeltaFiles(DeltaDatasink):
 
     def changed(self, changes: Changes) -> Written:
         """Raises InvalidRecord for a key that the table would have as null, which equals no key."""
+        if names := self._partitions_of_bytes():
+            raise ConfigError(
+                f"key= cannot be used for a Delta table that is partitioned by the bytes of {names[0]!r}: "
+                "deltalake would change them",
+                hint="partition by a column of texts",
+            )
         for name in set(self.partition_columns) & set(changes.deleted.column_names):
-            if {"", b""} & set(changes.rows.column(name).unique().to_pylist()):
+            if "" in changes.rows.column(name).unique().to_pylist():
                 raise InvalidRecord(
                     f"column {name!r} is of the key, and is empty in some rows: for Delta that is null in a "
                     "column by which it partitions"
                 )
         return Written([], self._table_id, changes)
+
+    def _partitions_of_bytes(self) -> list[str]:
+        return [name for name in self.partition_columns if pa.types.is_binary(self.columns.field(name).type)]
 
 
 def _files_of(table: DeltaLog) -> DeltaFiles | None:

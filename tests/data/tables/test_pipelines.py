@@ -149,3 +149,17 @@ def test_an_empty_key_is_no_partition(feed: Feed) -> None:
     feed.send('{"id": 1, "region": ""}')
     with pytest.raises(InvalidRecord, match="is empty in some rows"):
         feed.run(key=["id", "region"], partition_by="region")
+
+
+@kinds("delta")
+def test_bytes_are_not_changed_by_partitions(feed: Feed) -> None:
+    def write(region: bytes, **options: Any) -> None:
+        rows = LocalDataset.of(pa.table({"id": [1], "region": [region]}))
+        feed.lake.write(rows, create=True, partition_by="region", **options)
+
+    write(b"eu")
+    with pytest.raises(InvalidRecord, match="no UTF-8"):
+        write(b"\xff")
+    with pytest.raises(ConfigError, match="partitioned by the bytes"):
+        write(b"eu", key="id", delete=None)
+    assert feed.lake.rows("id", "region") == [(1, b"eu")]
