@@ -22,6 +22,7 @@ TOMBSTONE: Final = "_tombstone"
 RECORD_KEY: Final = "_key"
 _ERROR: Final = "_error"
 _ROW: Final = "raftlog.row"
+_TEXTS: Final = (pa.string(), pa.large_string())
 _EVENT: Final = ("op", "before", "after")
 _UPSERTS: Final = ("c", "r", "u")
 """Debezium's operations create, read (in a snapshot) and update."""
@@ -168,8 +169,9 @@ class Keyed:
                     continue
                 rows = rows.append_column(name, pa.nulls(len(rows)))
             column = rows.column(name)
-            if kinds.is_null(column.type) and name in target.names:
-                column = column.cast(target.field(name).type)
+            kind = target.field(name).type if name in target.names else column.type
+            if kinds.is_null(column.type) or (kinds.is_integer(column.type) and kind in _TEXTS):
+                column = column.cast(kind)
             if column.null_count:
                 column = _completed(column, parts[name], name, deletes | kinds.is_struct(keys.type))
                 rows = rows.set_column(rows.column_names.index(name), name, column)

@@ -15,6 +15,7 @@ import pyarrow.types as kinds
 
 from raftlog.data.typed import integers_again
 from raftlog.errors import InvalidRecord
+from raftlog.schemas.json_rows import EXACT_MAX
 
 Kind: TypeAlias = pa.DataType
 
@@ -52,6 +53,10 @@ def _cast(given: pa.ChunkedArray, wanted: Kind) -> pa.ChunkedArray:
     """Cast, and raise ArrowInvalid also where pyarrow rounds."""
     if kinds.is_integer(given.type) and kinds.is_decimal(wanted):  # it would demand room for any integer
         given = given.cast(pa.decimal256(20 + wanted.scale, wanted.scale))
+    if kinds.is_float64(given.type) and _is_text(wanted):  # it would give large integers an exponent
+        is_whole = pc.and_(pc.equal(pc.floor(given), given), pc.less_equal(pc.abs(given), float(EXACT_MAX)))
+        integers = pc.if_else(is_whole, given, 0.0).cast(pa.int64())
+        return pc.if_else(pc.not_equal(integers, 0), integers.cast(wanted), given.cast(wanted))
     column = given.cast(_on_the_way(given.type, wanted)).cast(wanted)
     _check_rounding(given, column)
     return column

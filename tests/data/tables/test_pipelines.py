@@ -163,3 +163,14 @@ def test_bytes_are_not_changed_by_partitions(feed: Feed) -> None:
     with pytest.raises(ConfigError, match="partitioned by the bytes"):
         write(b"eu", key="id", delete=None)
     assert feed.lake.rows("id", "region") == [(1, b"eu")]
+
+
+@kinds("delta")
+def test_fields_of_several_types_have_only_numbers_later(feed: Feed) -> None:
+    feed.send('{"id": "a", "x": "n/a"}', key=b"a")
+    feed.run(key="id")
+    feed.send('{"id": 1, "x": 123456789012}', key=b"1")
+    feed.send('{"id": 2, "x": 0.5}', key=b"2")
+    feed.send(None, key=b"a")
+    feed.run(through=lambda batch: batch.map_batches(lambda same: same, "pyarrow"), key="id")
+    assert feed.lake.rows("id", "x") == [("1", "123456789012"), ("2", "0.5")]
