@@ -5,7 +5,9 @@ Tasks reduce their blocks to that, and the program that commits reduces the bloc
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,6 +19,8 @@ import pyarrow.types as kinds
 from raftlog.data.tables.fitting import fit
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.columns import SCHEMA as RECORD
+
+logger = logging.getLogger("raftlog.data")
 
 TOMBSTONE: Final = "_tombstone"
 RECORD_KEY: Final = "_key"
@@ -163,6 +167,8 @@ class Keyed:
             parts = dict(zip((each.name for each in keys.type), keys.flatten(), strict=True))
         else:
             parts = {self.key[0]: keys} if len(self.key) == 1 and deletes.any() else {}
+            if self.delete == TOMBSTONE and len(self.key) == 1 and not parts:
+                _warn_of_other_keys(rows, self.key[0])
         for name in parts.keys() & set(self.key):
             if name not in rows.column_names:
                 if not kinds.is_struct(keys.type) and not deletes.all():
@@ -202,6 +208,23 @@ def _as_text(keys: pa.ChunkedArray) -> pa.ChunkedArray:
     return keys.cast(pa.string()) if kinds.is_binary(keys.type) else keys
 
 
+def _like(keys: pa.ChunkedArray, column: pa.ChunkedArray) -> pa.ChunkedArray:
+    return (keys if kinds.is_binary(column.type) else _as_text(keys)).cast(column.type)
+
+
+def _warn_of_other_keys(rows: pa.Table, name: str) -> None:
+    """A tombstone may come in a block of its own, where nothing shows that its key is not the column."""
+    with suppress(KeyError, pa.ArrowInvalid, pa.ArrowNotImplementedError):  # a tombstone would raise
+        column = rows.column(name)
+        if pc.any(pc.not_equal(column, _like(rows.column(RECORD_KEY), column))).as_py():
+            logger.warning(
+                "the keys of the records are not column %r, so their tombstones would miss its rows. Read "
+                "keys with key_schema=, write with key=%r, or say delete=None if there are no tombstones",
+                name,
+                RECORD_KEY,
+            )
+
+
 def _completed(
     column: pa.ChunkedArray, keys: pa.ChunkedArray, name: str, where: np.ndarray
 ) -> pa.ChunkedArray:
@@ -209,7 +232,7 @@ def _completed(
     try:
         if kinds.is_null(column.type):
             column = column.cast(_as_text(keys).type)
-        keys = (keys if kinds.is_binary(column.type) else _as_text(keys)).cast(column.type)
+        keys = _like(keys, column)
         if pc.any(pc.not_equal(column, keys)).as_py():
             raise pa.ArrowInvalid("they differ in other records")
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:

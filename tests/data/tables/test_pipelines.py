@@ -174,3 +174,12 @@ def test_fields_of_several_types_have_only_numbers_later(feed: Feed) -> None:
     feed.send(None, key=b"a")
     feed.run(through=lambda batch: batch.map_batches(lambda same: same, "pyarrow"), key="id")
     assert feed.lake.rows("id", "x") == [("1", "123456789012"), ("2", "0.5")]
+
+
+@kinds("delta")
+def test_keys_that_tombstones_would_miss(feed: Feed, caplog: pytest.LogCaptureFixture) -> None:
+    for key in (b"a", None, b'"a"'):
+        assert "tombstones would miss" not in caplog.text
+        feed.send('{"id": "a"}', key=key)
+        feed.run(key="id")
+    assert "tombstones would miss" in caplog.text
