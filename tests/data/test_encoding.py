@@ -8,6 +8,8 @@ import pyarrow as pa
 import pytest
 
 from raftlog.data.encoding import ANY_PARTITION, Layout, encode, encode_table
+from raftlog.data.lineage import Origin
+from raftlog.data.naming import Naming
 from raftlog.errors import ConfigError, InvalidRecord, RecordTooLarge, UnknownPartition
 from raftlog.record.codec import decode_batch
 from raftlog.record.partitioner import murmur2
@@ -145,3 +147,12 @@ def test_what_is_refused(
 ) -> None:
     with pytest.raises((error,), match=text):
         list(encode(pa.table(table), layout(**settings)))
+
+
+@pytest.mark.parametrize(("key", "number"), [(2.0**53, 1.0), (1.0, 2.0**53)])
+def test_json_gets_no_integers_that_numpy_has_rounded(key: float, number: float) -> None:
+    read = pa.schema({"_key": pa.struct({"id": pa.int64()}), "n": pa.int64()})
+    origin = Origin(read, Naming.of(["n"], None, ["key"]), through_numpy=True)
+    rows = pa.table({"_key": [{"id": key}, {"id": float("nan")}], "n": [number, float("nan")]})
+    with pytest.raises(InvalidRecord, match="lose digits"):
+        encoded(rows, value=None, key="_key", keys="json", origin=origin)
