@@ -5,7 +5,9 @@ Tasks reduce their blocks to that, and the program that commits reduces the bloc
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -18,10 +20,14 @@ from raftlog.data.tables.fitting import fit
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.columns import SCHEMA as RECORD
 
+logger = logging.getLogger("raftlog.data")
+
 TOMBSTONE: Final = "_tombstone"
 RECORD_KEY: Final = "_key"
 _ERROR: Final = "_error"
 _ROW: Final = "raftlog.row"
+_TEXTS: Final = (pa.string(), pa.large_string())
+_EVENT: Final = ("op", "before", "after")
 _UPSERTS: Final = ("c", "r", "u")
 """Debezium's operations create, read (in a snapshot) and update."""
 
@@ -161,14 +167,17 @@ class Keyed:
             parts = dict(zip((each.name for each in keys.type), keys.flatten(), strict=True))
         else:
             parts = {self.key[0]: keys} if len(self.key) == 1 and deletes.any() else {}
+            if self.delete == TOMBSTONE and len(self.key) == 1 and not parts:
+                _warn_of_other_keys(rows, self.key[0])
         for name in parts.keys() & set(self.key):
             if name not in rows.column_names:
                 if not kinds.is_struct(keys.type) and not deletes.all():
                     continue
                 rows = rows.append_column(name, pa.nulls(len(rows)))
             column = rows.column(name)
-            if kinds.is_null(column.type) and name in target.names:
-                column = column.cast(target.field(name).type)
+            kind = target.field(name).type if name in target.names else column.type
+            if kinds.is_null(column.type) or (kinds.is_integer(column.type) and kind in _TEXTS):
+                column = column.cast(kind)
             if column.null_count:
                 column = _completed(column, parts[name], name, deletes | kinds.is_struct(keys.type))
                 rows = rows.set_column(rows.column_names.index(name), name, column)
@@ -199,6 +208,23 @@ def _as_text(keys: pa.ChunkedArray) -> pa.ChunkedArray:
     return keys.cast(pa.string()) if kinds.is_binary(keys.type) else keys
 
 
+def _like(keys: pa.ChunkedArray, column: pa.ChunkedArray) -> pa.ChunkedArray:
+    return (keys if kinds.is_binary(column.type) else _as_text(keys)).cast(column.type)
+
+
+def _warn_of_other_keys(rows: pa.Table, name: str) -> None:
+    """A tombstone may come in a block of its own, where nothing shows that its key is not the column."""
+    with suppress(KeyError, pa.ArrowInvalid, pa.ArrowNotImplementedError):  # a tombstone would raise
+        column = rows.column(name)
+        if pc.any(pc.not_equal(column, _like(rows.column(RECORD_KEY), column))).as_py():
+            logger.warning(
+                "the keys of the records are not column %r, so their tombstones would miss its rows. Read "
+                "keys with key_schema=, write with key=%r, or say delete=None if there are no tombstones",
+                name,
+                RECORD_KEY,
+            )
+
+
 def _completed(
     column: pa.ChunkedArray, keys: pa.ChunkedArray, name: str, where: np.ndarray
 ) -> pa.ChunkedArray:
@@ -206,7 +232,7 @@ def _completed(
     try:
         if kinds.is_null(column.type):
             column = column.cast(_as_text(keys).type)
-        keys = (keys if kinds.is_binary(column.type) else _as_text(keys)).cast(column.type)
+        keys = _like(keys, column)
         if pc.any(pc.not_equal(column, keys)).as_py():
             raise pa.ArrowInvalid("they differ in other records")
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
@@ -231,12 +257,29 @@ def _fields_of(column: pa.ChunkedArray) -> dict[str, pa.ChunkedArray]:
     return dict(zip((each.name for each in column.type), column.flatten(), strict=True))
 
 
+def _of_both(
+    bare: dict[str, pa.ChunkedArray], wrapped: dict[str, pa.ChunkedArray]
+) -> dict[str, pa.ChunkedArray]:
+    """The columns of events of which some are in a payload: the connector's setting has changed."""
+    if "op" not in wrapped:
+        return bare
+    parts = [pa.table({name: each[name] for name in _EVENT if name in each}) for each in (bare, wrapped)]
+    try:
+        both = pa.concat_tables(parts, promote_options="permissive")
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError) as error:
+        raise InvalidRecord(f"events with and without 'payload' have different types: {error}") from error
+    count = len(bare["op"])
+    events = both.take(np.arange(count) + count * wrapped["op"].is_valid().to_numpy())
+    return dict(zip(events.column_names, events.columns, strict=True))
+
+
 def _of_debezium(events: pa.Table, key: Sequence[str]) -> tuple[pa.Table, np.ndarray]:
     """The rows of change events. The tombstone that follows a deletion says nothing new."""
     _refuse_unfit(events)
     columns = dict(zip(events.column_names, events.columns, strict=True))
-    if "op" not in columns and "payload" in columns:  # JSON with its schema in each value
-        columns = _fields_of(columns["payload"])
+    if "payload" in columns:  # JSON with its schema in each value
+        wrapped = _fields_of(columns["payload"])
+        columns = _of_both(columns, wrapped) if "op" in columns else wrapped
     if "op" not in columns:
         if any(not name.startswith("_") and name not in RECORD.names for name in columns):
             raise ConfigError(f"Debezium's events have a column 'op', and these have {', '.join(columns)}")

@@ -15,6 +15,7 @@ import pyarrow.types as kinds
 
 from raftlog.data.typed import integers_again
 from raftlog.errors import InvalidRecord
+from raftlog.schemas.json_rows import EXACT_MAX
 
 Kind: TypeAlias = pa.DataType
 
@@ -52,9 +53,29 @@ def _cast(given: pa.ChunkedArray, wanted: Kind) -> pa.ChunkedArray:
     """Cast, and raise ArrowInvalid also where pyarrow rounds."""
     if kinds.is_integer(given.type) and kinds.is_decimal(wanted):  # it would demand room for any integer
         given = given.cast(pa.decimal256(20 + wanted.scale, wanted.scale))
-    column = given.cast(wanted)
+    if kinds.is_float64(given.type) and _is_text(wanted):  # it would give large integers an exponent
+        is_whole = pc.and_(pc.equal(pc.floor(given), given), pc.less_equal(pc.abs(given), float(EXACT_MAX)))
+        integers = pc.if_else(is_whole, given, 0.0).cast(pa.int64())
+        return pc.if_else(pc.not_equal(integers, 0), integers.cast(wanted), given.cast(wanted))
+    column = given.cast(_on_the_way(given.type, wanted)).cast(wanted)
     _check_rounding(given, column)
     return column
+
+
+def _on_the_way(given: Kind, wanted: Kind) -> Kind:
+    """A type with text for decimals that become floats: pyarrow's own cast does not find the nearest."""
+    if kinds.is_struct(given) and kinds.is_struct(wanted):
+        parts = {part.name: part.type for part in wanted}
+        return pa.struct(
+            part.with_type(_on_the_way(part.type, parts.get(part.name, part.type))) for part in given
+        )
+    if _is_list(given) and _is_list(wanted):
+        element = _on_the_way(given.value_type, wanted.value_type)
+        return given if element == given.value_type else pa.large_list(element)
+    if kinds.is_map(given) and kinds.is_map(wanted):
+        item = _on_the_way(given.item_type, wanted.item_type)
+        return given if item == given.item_type else pa.map_(given.key_type, item)
+    return pa.string() if kinds.is_decimal(given) and kinds.is_floating(wanted) else given
 
 
 def _check_rounding(given: pa.ChunkedArray, cast: pa.ChunkedArray) -> None:
@@ -72,6 +93,9 @@ def _check_rounding(given: pa.ChunkedArray, cast: pa.ChunkedArray) -> None:
     elif kinds.is_timestamp(given.type) and kinds.is_date(cast.type):
         if not cast.cast(given.type).equals(given):
             raise pa.ArrowInvalid("a time is no day")
+    elif kinds.is_decimal(given.type) and kinds.is_floating(cast.type):
+        if not cast.cast(pa.string()).cast(given.type).equals(given):
+            raise pa.ArrowInvalid("a number has more digits; round the column yourself")
     elif kinds.is_floating(given.type) and (kinds.is_decimal(cast.type) or kinds.is_floating(cast.type)):
         back = (cast.cast(pa.string()) if kinds.is_decimal(cast.type) else cast).cast(given.type)
         rounded = given.filter(pc.and_not(pc.not_equal(back, given), pc.is_nan(given)))
@@ -143,17 +167,17 @@ def _wider(present: Kind, kind: Kind, integers: bool) -> Kind:
 
 def extended(target: pa.Schema, schema: pa.Schema) -> pa.Schema:
     """Columns that keep their types, with the columns and parts of columns that others have in addition."""
-    new = [each for each in schema if each.name in target.names or _known(each.type) is not None]
-    return pa.schema(list(_extended(pa.struct(list(target)), pa.struct(new))))
+    return pa.schema(list(_extended(pa.struct(list(target)), pa.struct(list(schema)))))
 
 
 def _extended(present: Kind, kind: Kind) -> Kind:
     if kinds.is_null(present):
-        return kind
+        return present if _known(kind) is None else _with_values(kind)
     if kinds.is_struct(present) and kinds.is_struct(kind):
         parts = {part.name: part.type for part in present}
+        new = [part for part in kind if part.name in parts or _known(part.type) is not None]
         return pa.struct(
-            parts | {part.name: _extended(parts.get(part.name, pa.null()), part.type) for part in kind}
+            parts | {part.name: _extended(parts.get(part.name, pa.null()), part.type) for part in new}
         )
     if _is_list(present) and _is_list(kind):
         element = _extended(present.value_type, kind.value_type)
@@ -162,6 +186,18 @@ def _extended(present: Kind, kind: Kind) -> Kind:
         item = _extended(present.item_type, kind.item_type)
         return present if item == present.item_type else pa.map_(present.key_type, item)
     return present
+
+
+def _with_values(kind: Kind) -> Kind:
+    """A type without the parts that are nothing but null or ``{}``, which Parquet cannot write."""
+    if kinds.is_struct(kind):
+        parts = [part for part in kind if _known(part.type) is not None]
+        return pa.struct(part.with_type(_with_values(part.type)) for part in parts)
+    if _is_list(kind) and (element := _with_values(kind.value_type)) != kind.value_type:
+        return pa.list_(element)
+    if kinds.is_map(kind) and (item := _with_values(kind.item_type)) != kind.item_type:
+        return pa.map_(kind.key_type, item)
+    return kind
 
 
 def _known(kind: Kind) -> Kind | None:

@@ -14,9 +14,10 @@ from ray.data.datasource import Datasink
 
 from raftlog.data.origin import Origin, prepare_for_table
 from raftlog.data.sink import all_or_nothing
-from raftlog.data.tables.changes import Changes, Keyed, combined
+from raftlog.data.tables.changes import RECORD_KEY, Changes, Keyed, combined
 from raftlog.data.tables.creation import Creation
 from raftlog.data.tables.fitting import fit, lacking, with_columns
+from raftlog.data.tables.writing import Unmade
 from raftlog.data.typed import plain_column
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.schemas.inferring import never
@@ -83,6 +84,7 @@ class _Result:
     changes: list[Changes] = field(default_factory=list)
     lacking: list[pa.Field] = field(default_factory=list)
     """Columns that the table has to get. If there are any, the rest does not count."""
+    has_rows: bool = False
 
 
 class _Sink(Datasink[_Result]):
@@ -99,6 +101,10 @@ class _Sink(Datasink[_Result]):
         self._files = files
         self._keyed = keyed
         self._columns = pa.schema([]) if files is None else files.columns
+        if files is None and keyed is not None and RECORD_KEY in keyed.key:
+            self._names = pa.schema({RECORD_KEY: pa.null()})  # as they will be when it exists
+        else:
+            self._names = self._columns
         self.result = _Result()
 
     def get_name(self) -> str:
@@ -115,7 +121,7 @@ class _Sink(Datasink[_Result]):
     def _named(self, rows: pa.Table) -> tuple[pa.Table, list[str]]:
         """Rows with the names that the table has for them, and the columns that are not for the table."""
         extra = [name for name in self._origin.added if name in rows.column_names]
-        named = self._origin.for_table(rows.drop_columns(extra), self._columns)
+        named = self._origin.for_table(rows.drop_columns(extra), self._names)
         added = [name for name in extra if name not in named.column_names]
         for name in added:
             named = named.append_column(name, rows.column(name))
@@ -135,6 +141,7 @@ class _Sink(Datasink[_Result]):
                 kept = rows.filter(~deletes) if deletes.any() else rows
                 if not len(kept) and not (len(rows) and set(self._keyed.key) <= set(columns.names)):
                     continue  # nothing to write, and nothing that could be deleted
+            result.has_rows = True
             found = lacking(kept, columns, files is not None and files.widens) if len(kept) else []
             result.lacking += [each for each in found if each not in result.lacking]
             if result.lacking or files is None:
@@ -142,8 +149,8 @@ class _Sink(Datasink[_Result]):
             if self._keyed is not None:
                 result.changes.append(self._keyed.changes(rows, deletes, columns))
             else:
-                fitted = fit(with_columns(rows, columns, files.partition_columns), columns)
-                result.files += files.write_rows(fitted, ctx)
+                needed = _needed(rows, columns, files.partition_columns)
+                result.files += files.write_rows(fit(with_columns(rows, columns, needed), columns), ctx)
         return result
 
     def on_write_complete(self, write_result: Any) -> None:
@@ -152,6 +159,7 @@ class _Sink(Datasink[_Result]):
             self.result.files += each.files
             self.result.changes += each.changes
             self.result.lacking += each.lacking
+            self.result.has_rows |= each.has_rows
 
 
 class TasksTarget(Generic[W]):
@@ -185,9 +193,9 @@ class TasksTarget(Generic[W]):
     def positions(self, step: Step) -> Positions:
         return self._table.positions(step)
 
-    def write(self, ds: ray.data.Dataset) -> W | None:
+    def write(self, ds: ray.data.Dataset) -> W | Unmade:
         """Run a Dataset until the table has all columns of its rows. Often only the rows show them, so new
-        columns cost a run. None: there is no table, and no row of which to make one."""
+        columns cost a run."""
         added: list[pa.Schema] = []
         while True:
             files = self._files_of(self._table)
@@ -204,7 +212,7 @@ class TasksTarget(Generic[W]):
             if result.lacking:
                 self._add(schema_for(result.lacking), added)
             elif files is None:
-                return None
+                return Unmade(result.has_rows)
             else:
                 return (
                     files.changed(combined(result.changes)) if result.changes else files.written(result.files)
@@ -227,9 +235,16 @@ class TasksTarget(Generic[W]):
         logger.info("%s gets the columns that these rows have: %s", self, ", ".join(schema.names))
         self._table.add_columns(schema)
 
-    def append(self, written: W | None, step: Step | None) -> None:
-        if written is not None:
+    def append(self, written: W | Unmade, step: Step | None) -> None:
+        if not isinstance(written, Unmade):
             self._table.append(written, step)
+
+
+def _needed(rows: pa.Table, table: pa.Schema, partition_columns: Sequence[str]) -> list[str]:
+    """The columns that files need. One without any column of its own would have no rows."""
+    plain_first = sorted(table, key=lambda each: pa.types.is_nested(each.type))
+    stored = [each.name for each in plain_first if each.name not in partition_columns]
+    return [*partition_columns, *(stored[:1] if set(stored).isdisjoint(rows.column_names) else ())]
 
 
 def _is_longer(old: pa.DataType, new: pa.DataType) -> bool:

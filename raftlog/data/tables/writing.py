@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from raftlog.client.extension import LOOKUP_TIMEOUT_S, client_of, connect
@@ -25,6 +25,7 @@ from raftlog.data.sink import check_commit
 from raftlog.data.source import TopicDatasource, sources_of
 from raftlog.data.spans import Offsets, find_spans, offsets_of_spans
 from raftlog.data.tables.positions import Place, Positions, Step
+from raftlog.data.unfit import write_earlier_dead_letters
 from raftlog.errors import OffsetOutOfRange, RaftlogError, StaleOffsets
 from raftlog.record.types import TopicPartition
 from raftlog.telemetry.visible import shell_command
@@ -38,6 +39,14 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftlog.data")
 
 W = TypeVar("W")
+
+
+@dataclass(frozen=True, slots=True)
+class Unmade:
+    """Instead of files: there is no table yet, and no value of which to make one."""
+
+    has_rows: bool
+    """There were rows of nothing but nulls."""
 
 
 class Target(Protocol[W]):
@@ -150,6 +159,8 @@ class _Write:
             if self._batches and given.starts.keys() - self._followed.keys():
                 self._follow(given.starts, offsets.starts)  # the next run might begin at another "latest"
             self._target.append(written, step)
+            if written == Unmade(has_rows=False):  # it lacks nothing, so it may as well begin behind them
+                self._begins = dict(offsets)
         self._tell_streams(offsets)
         self._siblings[self._table] = given.starts | self._origins()
         self._follow(given.starts if self._batches and not self._is_alone() else offsets, offsets)
@@ -226,6 +237,7 @@ class _Write:
             if starts := {name: at for name, at in self._begins.items() if read.get(name, at) != at}:
                 logger.info("%r goes on where %s is, not the group: %s", self._group, self._target, starts)
                 source.begin_at(self._log, starts)
+                write_earlier_dead_letters(self._log, source, read)
                 offsets = offsets | source.offsets
             for name, lost in source.lost.items():
                 logger.warning(
