@@ -103,7 +103,9 @@ def test_a_command_that_has_not_asked_ray_finds_brokers_that_have_moved(
         raftlog("produce", "orders", input="two\n")
         assert reader.stdout.readline() == "two\n"
         reader.send_signal(signal.SIGINT)
-        assert reader.communicate() == ("", "")
+        output, errors = reader.communicate()
+        assert output == ""
+        assert all(line.startswith("waiting for ") for line in errors.splitlines())  # if the start was slow
     assert reader.returncode == 130
     raftlog("shutdown", "--force")
 
@@ -123,6 +125,7 @@ def test_without_ray_it_says_what_to_start(monkeypatch: pytest.MonkeyPatch) -> N
         assert result.exit_code == 1
         assert result.stderr.startswith("error: no Ray cluster runs here")
         assert "ray start --head" in result.stderr
+    monkeypatch.setattr("raftlog.actors.launch._check_grpc", lambda _: None)  # the listener passes for a head
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         monkeypatch.setenv("RAY_ADDRESS", address)
