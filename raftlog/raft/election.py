@@ -297,7 +297,13 @@ def is_promised(node: Node, message: VoteRequest) -> bool:
 
 def refuse_in_lease(node: Node, message: VoteRequest) -> None:
     """This node has a leader: refuse a pre-vote at once, so that the sender need not wait, and ignore a
-    vote. If this node is that leader, it sends a heartbeat too."""
+    vote. If this node is that leader, it sends a heartbeat too.
+
+    A node that cannot campaign has no timer once that has expired, and its lease lasts as long as the broker
+    of its leader. So it asks that leader now, which may have stepped down: the sender may need this vote.
+    """
+    if node.deadline_ms == NEVER:
+        _solicit(node, (node.leader,), node.term + 1, pre=True)
     progress = node.progress.get(message.sender)
     if message.pre and progress is not None:
         known = min(progress.match, node.log.commit)

@@ -21,7 +21,7 @@ Why it is live: a quiet follower has a leader L that may have stepped down witho
 - L is out of service on a running host: that host says so, and this host wakes the follower.
 - L is a follower now, in any term: then it is awake and has an election timer. When that expires, L asks for
   a (pre-)vote. The request wakes the follower, and ends L's lease because it comes from L (see
-  ``RawNode.step``).
+  ``RawNode.step``). L asks no learner, so that one asks L when its vote is wanted.
 - Another node leads: to that leader this follower is not up to date, so the leader is awake and sends to it.
   If the leader's host is not connected to the follower's, it may rest until the host reports the connection
   (``RawNode.peer_restored``).

@@ -340,6 +340,22 @@ def test_learners_receive_do_not_count_and_do_not_campaign() -> None:
     assert not cluster.of(VoteRequest, sender=7)
 
 
+def test_a_learner_whose_vote_is_needed_finds_out_that_its_leader_has_stepped_down() -> None:
+    """That one knows it as a learner, so it asks it for nothing. And its living broker renews leases."""
+    cluster = Cluster(3, learners=(4, 5))
+    cluster.elect(1)
+    cluster.isolate(1, 4, 5)
+    cluster.advance(5000)
+    cluster.leader().propose_conf(frozenset({1, 4, 5}), frozenset({2, 3}), cluster.now)
+    cluster.settle()
+    cluster.advance(5000)
+    assert all(node.role is not Role.LEADER for node in cluster.nodes.values())
+    cluster.heal()
+    cluster.advance(10_000)
+    assert cluster.leader().conf_settled
+    assert cluster.leader().conf.voters == (1, 4, 5)
+
+
 def test_the_last_term_is_never_passed() -> None:
     cluster = Cluster(1)
     cluster.disks[1] = MemoryDisk(cluster.conf, HardState(TERM_MAX, 0, 0))
