@@ -92,6 +92,24 @@ def test_the_newest_record_of_each_key_stays_on_every_replica() -> None:
     host.close()
 
 
+def test_removed_records_do_not_count_again_until_the_log_is_dropped() -> None:
+    host = Compacted(1)
+    host.put(30)
+    host.wait(lambda: host.are_compacted(200))
+    replicas = [host.replica(broker_id) for broker_id in host.holders]
+    removed, counted = replicas[0].markers, []
+
+    def count() -> None:
+        counted.extend(each.markers for each in replicas)
+        host.loop.call_later(0.001, count)
+
+    count()
+    host.put(30)
+    host.wait(lambda: host.are_compacted(500))
+    assert min(counted) == removed > 100
+    host.close()
+
+
 @pytest.mark.slow
 def test_a_quiet_partition_is_compacted_when_a_record_is_old_enough() -> None:
     """Its only segment ends by age, on all replicas, and no record comes after."""
