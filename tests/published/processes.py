@@ -95,7 +95,11 @@ def _as_json(value: object) -> object:
 
 
 def _run(log: Path, function: Callable[..., int], arguments: tuple[Any, ...]) -> None:
-    ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL)  # with the process that forks, and that with ours
+    ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL)  # with the process that forks
+    # That one ends when nobody holds this pipe any more, and it has given each child a copy.
+    server = multiprocessing.forkserver._forkserver
+    os.close(server._forkserver_alive_fd)
+    server._forkserver_alive_fd = None
     output = os.open(log, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o644)
     for stream in (1, 2):
         os.dup2(output, stream)
