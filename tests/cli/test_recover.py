@@ -14,6 +14,7 @@ from raftlog.broker.broker import Broker
 from raftlog.broker.replication.history_terms import HISTORY_TERMS
 from raftlog.client.log import Log
 from raftlog.errors import ForeignDataDir, LogTruncated, OutOfOrderSequence
+from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition
 from raftlog.storage import store
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
@@ -233,5 +234,6 @@ def test_a_damaged_copy_is_kept(three: Path) -> None:
         ((first, end),) = cluster.log.describe_topic("orders").partitions[partition].missing
         assert first == 0
         with cluster.log.producer() as producer:
-            assert producer.send("orders", b"next", partition=partition).result(PATIENCE_S).offset == end
+            written = producer.send("orders", b"next", partition=partition).result(PATIENCE_S)
+        assert written.offset == end + GAP_OFFSETS
         wait_for_replicas(cluster, "orders", [1])

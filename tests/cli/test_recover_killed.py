@@ -18,6 +18,7 @@ from raftlog.broker.bootstrap.forced_recovery import examine
 from raftlog.broker.bootstrap.founding import decide
 from raftlog.broker.bootstrap.loss_assessment import LossAssessment
 from raftlog.errors import DataDirError
+from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
 from raftlog.storage.real_disk import RealDisk
@@ -123,7 +124,12 @@ def test_killed_anywhere_and_repeated_it_ends_the_same(two_of_five: Path, tmp_pa
     loss = examined(two_of_five)
     fates = [group.data_loss for group in loss.groups if group.topic == "orders"]
     assert sorted(data_loss.name for data_loss in fates) == ["CUT", "CUT", "KEPT", "KEPT", "LOST"]
-    held = {group.partition: group.copies[0].end_offset for group in loss.groups if group.copies}
+    held = {
+        group.partition: group.copies[0].end_offset + GAP_OFFSETS * (group.data_loss.name == "CUT")
+        for group in loss.groups
+        if group.topic == "orders" and group.copies
+    }
+    (lost,) = (group.partition for group in loss.groups if group.topic == "orders" and not group.copies)
     steps, half_way = 0, 0
     for step, data in killed_runs(two_of_five, tmp_path, first):
         steps = step
@@ -146,7 +152,7 @@ def test_killed_anywhere_and_repeated_it_ends_the_same(two_of_five: Path, tmp_pa
         assert (after.is_due, after.groups, after.lost, after.unaffected) == (False, (), (), 5), step
         check_logs(data, held)
         if is_half_way and half_way == 3:
-            check_served(data)
+            check_served(data, lost)
     assert 3 < half_way < steps, "most of the writes are in the middle of it"
 
 
@@ -160,7 +166,8 @@ def move_back(data: Path, broker: int, aside: Path) -> None:
 
 
 def check_logs(data: Path, held: dict[int, int]) -> None:
-    """Every byte checks, and no survivor has less than it had."""
+    """Every byte checks, no survivor has less than it had, and there is a gap where records may be lost. A
+    second run may make more gaps: it cannot tell what the first one knew."""
     ends: dict[int, int] = {}
     for folder in data.glob("broker-*"):
         report = asyncio.run(verify(RealDisk(folder)))
@@ -168,10 +175,11 @@ def check_logs(data: Path, held: dict[int, int]) -> None:
         for row in report.replicas:
             if row.topic == "orders":
                 ends[row.partition] = max(row.end_offset, ends.get(row.partition, 0))
-    assert {partition: ends[partition] for partition in held} == held
+    for partition, end in held.items():
+        assert (ends[partition] >= end, (ends[partition] - end) % GAP_OFFSETS) == (True, 0), partition
 
 
-def check_served(data: Path) -> None:
+def check_served(data: Path, lost: int) -> None:
     """It starts, serves what is left, and takes more in every partition."""
     with LocalCluster(2, data_dir=data) as cluster:
         before = len(read(cluster, "orders"))
@@ -179,13 +187,17 @@ def check_served(data: Path) -> None:
             for partition in range(5):
                 producer.send("orders", b"more", partition=partition).result(PATIENCE_S)
         assert len(read(cluster, "orders")) == before + 5
-        with cluster.log.consumer(assign=[TopicPartition("orders", 2)]) as consumer:
-            assert [record.offset for record in consumer.records(until="end")] == [0], "it began anew"
+        with cluster.log.consumer(assign=[TopicPartition("orders", lost)]) as consumer:
+            (record,) = consumer.records(until="end")
+        assert (record.offset > 0, record.offset % GAP_OFFSETS) == (True, 0), "it began anew, behind a gap"
 
 
 def test_a_partition_of_which_nothing_is_left_is_named(two_of_five: Path) -> None:
     before = digest(two_of_five)
     said = recover("--dry-run", data_dirs=[two_of_five]).output
-    assert "everything is lost" in next(line for line in said.splitlines() if line.startswith("orders/2"))
-    assert "nothing is lost" in next(line for line in said.splitlines() if line.startswith("orders/0"))
+    lines = [line for line in said.splitlines() if line.startswith("orders/")]
+    assert [sum(fate in line for line in lines) for fate in ("everything is lost", "nothing is lost")] == [
+        1,
+        2,
+    ]
     assert digest(two_of_five) == before

@@ -277,6 +277,7 @@ def test_a_queue_is_a_dict_of_offsets(steps: list[tuple[str, int, list[int]]], s
                 attempts[each] = max(attempts.get(each, 0), number)
         elif what == "stage":
             taken = finished.union(*(tasks for other, tasks in staged.items() if other != number))
+            taken -= staged.get(number, set())  # a transaction may name its own again, also below the start
             is_free = bool(offsets) and not offsets & taken
             command = stage(number, epochs[number], *offsets)
             assert (group.command(command) is None) == is_free
