@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import ray
 from contenders.base import free_ports
@@ -28,21 +29,28 @@ _TOKEN = secrets.token_hex(32)
 
 
 @contextmanager
-def own_ray() -> Iterator[None]:
-    """A local Ray, quiet, that ends with the block. It asks and tells nobody outside this machine: without
-    the file in its home folder, Ray asks clouds' metadata addresses where it runs; and without an address at
-    which nobody listens, it tells its makers that it tells nothing."""
+def kept_to_itself() -> Iterator[None]:
+    """A Ray that starts in this block asks and tells nobody outside this machine: without the file in its
+    home folder, Ray asks clouds' metadata addresses where it runs; and without an address at which nobody
+    listens, it tells its makers that it tells nothing. Its nodes listen at the loopback interface."""
     with tempfile.TemporaryDirectory(prefix="raftlog-home-", ignore_cleanup_errors=True) as home:
         (Path(home) / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
         settings = {
             "HOME": home,
             "RAY_AUTH_TOKEN": _TOKEN,
             "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
+            "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
             "RAY_USAGE_STATS_ENABLED": "0",
             "RAY_USAGE_STATS_REPORT_URL": f"http://127.0.0.1:{free_ports(1)[0]}/",
         }
-        before = {name: os.environ.get(name) for name in settings}
-        os.environ.update(settings)
+        with patch.dict(os.environ, settings), patch("ray._private.ray_constants.ENABLE_RAY_CLUSTER", False):
+            yield
+
+
+@contextmanager
+def own_ray() -> Iterator[None]:
+    """A local Ray, quiet and kept to itself, that ends with the block."""
+    with kept_to_itself():
         try:
             ray.init(
                 address="local",
@@ -55,11 +63,6 @@ def own_ray() -> Iterator[None]:
             yield
         finally:
             ray.shutdown()
-            for name, value in before.items():
-                if value is None:
-                    del os.environ[name]
-                else:
-                    os.environ[name] = value
 
 
 @contextmanager

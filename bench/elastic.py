@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import ray
-from _ray import wait_until
+from _ray import kept_to_itself, wait_until
 from _report import arguments, console, machine, percentile, show, verdict, write
 from failover import Stream, read_back
 from ray.cluster_utils import Cluster
@@ -293,7 +293,7 @@ def main() -> int:
         "records_per_s": 1 / INTERVAL_S,
         "replace_after_s": options.replace_after,
     }
-    with tempfile.TemporaryDirectory(prefix="raftlog-bench-") as directory:
+    with kept_to_itself(), tempfile.TemporaryDirectory(prefix="raftlog-bench-") as directory:
         result |= measure(Path(directory), options.replace_after)
     report(result)
     write(options.json, result)

@@ -134,3 +134,11 @@ def test_the_patterns_can_fail() -> None:
     assert LEFT_OVER.search("x = 1  # TODO: later")
     assert MACHINE_PATH.search("path = '/home/somebody'")
     assert not MACHINE_PATH.search("https://example.org/home/page and ~/work/x")
+
+
+def test_a_ray_of_tests_or_benchmarks_keeps_to_itself() -> None:
+    """Otherwise it asks clouds' metadata addresses, and reports to Ray's makers."""
+    starts = re.compile(r"ray\.cluster_utils|ray\.init\(\s*(address=)?\"local\"")
+    own = [path for path in SOURCES if path.relative_to(ROOT).parts[0] in ("tests", "bench", "tools")]
+    texts = {path: path.read_text() for path in own}
+    refuse([str(path) for path, text in texts.items() if starts.search(text) and "_to_itself" not in text])
