@@ -33,6 +33,7 @@ from raftlog.controller.reconcile import (
     brokers_to_start,
     decide,
     find_work,
+    intended_size,
     plan_moves,
 )
 from raftlog.controller.sampling import ClusterView, log_changes
@@ -129,6 +130,7 @@ class Controller:
         self._wake = asyncio.Event()
         self._observer = Observer(client)
         self._away_since_ms: Mapping[int, int] = {}
+        self._size = 0
         self._epoch: int | None = None
         self._yields_until = 0.0
         self.settled_since: float | None = None
@@ -239,11 +241,13 @@ class Controller:
             processes.is_joining,
             look.voters,
             dict(observer.loads),
+            self._size,
         )
 
     async def _decide(self, image: MetadataState, observed: ObservedCluster) -> list[Action]:
         agenda, now_ms = self._observer.agenda, self._now_ms()
         states = broker_states(image, observed, now_ms, self._policy)
+        self._size = intended_size(image, states, self._size)
         if agenda.needs_plan(image, states, now_ms):
             if agenda.partitions > _THREAD_PARTITIONS:
                 moves = await asyncio.to_thread(plan_moves, image, observed, states)

@@ -10,9 +10,9 @@
     a lost broker has no replicas        remove it from the metadata
     replicas are missing or unbalanced   move them, a few to and from each broker at a time
 
-Between two decisions nothing has to be remembered but since when each broker is away, so another controller
-can continue in the middle of a move. A move is in progress as long as the configuration of the partition's
-group is not the one that the metadata want, or old replicas have not left.
+Between two decisions nothing has to be remembered but since when each broker is away, and how many there were
+then. So another controller can continue in the middle of a move. A move is in progress as long as the
+configuration of the partition's group is not the one that the metadata want, or old replicas have not left.
 
 A partition without a leader keeps its replicas, wherever they are and whatever state they are in. Nobody
 could give their records to new ones, and they may be the only copies.
@@ -99,6 +99,8 @@ class ObservedCluster:
     """Brokers that vote on the metadata."""
     loads: Mapping[int, Load] = field(default_factory=dict)
     """By broker id."""
+    size: int = 0
+    """See :func:`intended_size`."""
 
 
 class Work(NamedTuple):
@@ -311,7 +313,7 @@ def _brokers_to_join(
         if len({node.disks for node in usable}) == 1:
             # If nodes see the same directories, their number does not determine the number of brokers: keep
             # as many as there are.
-            wanted = max(wanted, sum(not broker.draining for broker in image.brokers.values()))
+            wanted = max(wanted, intended_size(image, states, observed.size))
     if len(staying) >= wanted or observed.is_joining:
         return
     place = {
@@ -323,6 +325,17 @@ def _brokers_to_join(
     for node_id in dict.fromkeys(islice(choose_nodes(usable, here, policy.brokers_per_node), count)):
         if here[node_id] < room:
             yield JoinBroker(node_id)
+
+
+def intended_size(image: MetadataState, states: Mapping[int, BrokerState], before: int) -> int:
+    """How many brokers do not drain. A lost one and its successor count as one, although the metadata have
+    both for a while.
+
+    Args:
+        before: the last answer; 0: there was none.
+    """
+    counted = [states[broker.broker_id] for broker in image.brokers.values() if not broker.draining]
+    return min(len(counted), before) if before and BrokerState.LOST in counted else len(counted)
 
 
 def _distinct_machines(nodes: Sequence[Node], brokers_per_node: int) -> Sequence[Node]:

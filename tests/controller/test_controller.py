@@ -156,6 +156,32 @@ def test_a_broker_that_has_just_lost_its_data_gets_no_replicas(governed: Callabl
     assert victim not in world.holders[0]
 
 
+def test_on_one_machine_a_lost_broker_gets_one_successor(
+    governed: Callable[..., Governed], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The metadata have both for a while, which asks for no further ones."""
+    world, asked = governed(3, 8), []
+
+    async def observe() -> ObservedProcesses:
+        node = Node("machine", disks=frozenset(world.cluster.disks))
+        return ObservedProcesses({node.id: node}, frozenset(world.cluster.brokers), frozenset(world.lost))
+
+    async def join(action: object) -> None:
+        asked.append(action)
+
+    for name, value in (("observe", observe), ("join", join), ("_policy", replace(POLICY, brokers=None))):
+        monkeypatch.setattr(world.mover, name, value)
+    world.cluster.cut_power(1)
+    del world.cluster.disks[1]
+    world.lost.add(1)
+    world.mover.run_controller()
+    world.wait(lambda: bool(asked))
+    added = world.cluster.join_broker()
+    asked.clear()
+    world.wait(lambda: 1 not in world.mover.image.brokers)
+    assert (sorted(world.held), asked) == ([0, 2, added], [])
+
+
 def test_a_drained_broker_is_forgotten_when_it_is_gone(governed: Callable[..., Governed]) -> None:
     world = governed(4, 4)
     world.mover.run_controller()

@@ -40,7 +40,7 @@ def test_the_last_disk_has_the_cluster_go_on(tmp_path: Path, sessions: str) -> N
 
         refused = nodes.run("raftlog", "start", *DATA_DIR)
         assert refused.returncode == 1
-        assert "the data of only 1 of the 3 brokers" in refused.stderr
+        assert "so there is no majority" in refused.stderr
         assert "raftlog recover" in refused.stderr
         assert list(tmp_path.glob("disk-[12]/data/*")) == [], "nothing is founded beside it"
 
