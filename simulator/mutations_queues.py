@@ -33,6 +33,7 @@ def _planted(
         "liveness": False,
         "pipeline": None,
         "compacted": None,
+        "clocks_ahead_ms": (),  # a delayed task would wait for as long as its leader's clock is behind
     }
     return Mutation(name, module, old, new, faults, profile)
 
@@ -87,7 +88,7 @@ QUEUES: Final = (
         "raftlog.broker.partitions.partition_replica",
         "start = start if kept_from is None else min(start, kept_from)",
         "start = start",
-        replace(_BUSY, settings={"segment_bytes": 64 << 10, "retention_ms": 500}),
+        replace(_BUSY, sleeper_s=SLEEPER_S, settings={"segment_bytes": 64 << 10, "retention_ms": 500}),
     ),
     _planted(
         "a task that waits is removed with the finished ones behind it",
