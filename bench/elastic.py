@@ -29,6 +29,7 @@ from _ray import kept_to_itself, wait_until
 from _report import arguments, console, machine, percentile, show, verdict, write
 from failover import Stream, read_back
 from ray.cluster_utils import Cluster
+from tenacity import Retrying, retry_if_exception_message, stop_after_attempt
 
 import raftlog
 from raftlog.actors.launch import broker_actor, metadata_actor
@@ -43,6 +44,7 @@ PARTITIONS: Final = 6
 REPLICAS: Final = 3
 INTERVAL_S: Final = 0.005
 READERS: Final = 2
+_START_ATTEMPTS: Final = 5
 STEP_S: Final = 300.0
 LOOK_S: Final = 0.1
 STEADY_S: Final = 3.0
@@ -72,7 +74,10 @@ class Nodes:
     def add(self, disk: Path | None = None) -> Any:
         """A node joins, on an empty disk or on that one."""
         disk = disk or self._new_disk()
-        node = self.cluster.add_node(**self._arguments(disk))
+        # On a busy machine a raylet ends, because its agents have not begun within 15 seconds.
+        timed_out = retry_if_exception_message(match="The current node timed out")
+        attempts = Retrying(retry=timed_out, stop=stop_after_attempt(_START_ATTEMPTS), reraise=True)
+        node = attempts(self.cluster.add_node, **self._arguments(disk))
         self._disks[node] = disk
         return node
 
