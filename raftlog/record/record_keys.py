@@ -98,12 +98,15 @@ def keys_of(batch: Buffer, header: BatchHeader) -> Iterator[tuple[int, bytes | N
     if header.attributes & COMPRESSION_MASK != Compression.NONE:
         section = memoryview(batch)[BATCH_HEADER_BYTES:]
         records, at = bytes(decompress(header.compression, section, UNCOMPRESSED_BYTES_MAX)), 0
+    has_gaps = header.has_gaps
     try:
-        for _ in range(header.record_count):
+        for number in range(header.record_count):
             length, body = read_varint(records, at)
             _, place = read_varint(records, body + 1)  # the timestamp delta, after the attributes
             delta, place = read_varint(records, place)
             key_length, place = read_varint(records, place)
+            if not has_gaps:  # as consumers do, whatever a producer has written there
+                delta = number
             if not 0 <= delta <= header.last_offset_delta or place + key_length > len(records):
                 raise CorruptBatch("a record's key or offset is outside of its batch")
             yield header.base_offset + delta, None if key_length < 0 else records[place : place + key_length]

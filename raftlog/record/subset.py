@@ -23,7 +23,7 @@ from raftlog.record.batch import (
 )
 from raftlog.record.compression import compress, decompress
 from raftlog.record.frame import Buffer
-from raftlog.record.layout import read_varint
+from raftlog.record.layout import read_varint, varint
 
 _UNTIL_CRC: Final = struct.Struct(">qiibI")
 _AFTER_CRC: Final = struct.Struct(">hiqqqhii")
@@ -43,14 +43,20 @@ def keep_records(batch: Buffer, header: BatchHeader, keep: int) -> bytes:
     if header.compression != Compression.NONE:
         section = decompress(header.compression, section)
     view = memoryview(section)
-    pieces: list[memoryview] = []
+    pieces: list[Buffer] = []
     greatest = NO_TIMESTAMP
-    at = 0
-    for stays in reversed(f"{keep:0{header.record_count}b}"):
+    at, has_gaps = 0, header.has_gaps
+    for number, stays in enumerate(reversed(f"{keep:0{header.record_count}b}")):
         length, body = read_varint(view, at)
         if stays == "1":
-            pieces.append(view[at : body + length])
-            greatest = max(greatest, header.first_timestamp + read_varint(view, body + 1)[0])
+            later_ms, delta_at = read_varint(view, body + 1)
+            delta, rest = read_varint(view, delta_at)
+            if has_gaps or delta == number:
+                pieces.append(view[at : body + length])
+            else:  # consumers have gone by its place so far, whatever its producer wrote
+                record = b"".join((view[body:delta_at], varint(number), view[rest : body + length]))
+                pieces.append(varint(len(record)) + record)
+            greatest = max(greatest, header.first_timestamp + later_ms)
         at = body + length
     records = b"".join(pieces)
     if header.compression != Compression.NONE:

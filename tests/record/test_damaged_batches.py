@@ -55,6 +55,8 @@ def as_leader(batch, _):
 @given(changes=damages, kind=st.sampled_from(list(Compression)))
 @example(changes=[(125, 0, varint(2**63 - 1))], kind=Compression.NONE)
 @example(changes=[(125, 0, varint(2**63 - 40))], kind=Compression.NONE)
+@example(changes=[(3, 1, varint(-1))], kind=Compression.NONE)
+@example(changes=[(3, 1, varint(1))], kind=Compression.NONE)
 def test_each_reader_refuses_it_or_agrees_with_consumers(changes, kind) -> None:
     section = damaged(section_of(ROWS), changes)
     batch = batch_of(section if kind is Compression.NONE else compress(kind, section), 3, attributes=kind)
@@ -70,7 +72,7 @@ def test_each_reader_refuses_it_or_agrees_with_consumers(changes, kind) -> None:
                 list(read(batch, header))
         return
     assert [row.offset for row in rows] == [each.offset for each in records]
-    assert [key for _, key in keys_of(batch, header)] == [each.key for each in records]
+    assert list(keys_of(batch, header)) == [(each.offset, each.key) for each in records]
     assert list(records_without_key(batch, header)) == [n for n, one in enumerate(records) if one.key is None]
     assert decode_keys(batch, header) == [(each.key, each.value is None) for each in records]
     assert decode_batch(keep_records(batch, header, 0b101), "t", 0) == records[::2]
