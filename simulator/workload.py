@@ -245,6 +245,10 @@ class Workload:
             self._wait_until(self.compacted.are_writers_done)
         if self.queue is not None:
             self._wait_until(self.queue.are_putters_done)
+            loop = self.cluster.loop
+            for name in map(broker_name, sorted(self.cluster.disks)):
+                if loop.wall_ms(name) < loop.wall_ms():  # delayed tasks would wait for it
+                    loop.set_clock(name)
             self.queue.finish(self._wait_until)
         self._wait_until(self._all_equal)
         self._check_stable_leaders()
