@@ -33,7 +33,7 @@ class AbortTransaction(Action, frozen=True):
             command = site.shell.command("raftlog transactions abort", [self.id])
             if found.state != "ongoing":  # a new epoch is the first step to abort what hangs under this id
                 return Plan(command, warnings=[f"{self.id} has no open transaction: {_ONLY_EPOCH}"])
-            which = f"{found.producer_id} {found.epoch} {found.start_ms}"
+            which = f"{found.producer_id} {found.epoch}"  # start_ms may differ a little in each answer
             return Plan(
                 command, f"{says} Its producer gets TransactionAborted.", destroys=True, subject=which
             )
