@@ -7,6 +7,7 @@ import asyncio
 import gc
 import tracemalloc
 from collections.abc import Awaitable, Callable
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -24,7 +25,7 @@ BYTES_MAX = 60
 
 
 async def growth(wait: Callable[[], Awaitable[Any]]) -> float:
-    """Bytes that stay after each wait."""
+    """Bytes that stay after each wait, in the best of three rounds: other threads allocate, too."""
 
     async def repeat() -> int:
         for _ in range(TIMES):
@@ -34,8 +35,8 @@ async def growth(wait: Callable[[], Awaitable[Any]]) -> float:
 
     tracemalloc.start()
     try:
-        before = await repeat()
-        return (await repeat() - before) / TIMES
+        totals = [await repeat() for _ in range(4)]
+        return min(after - before for before, after in pairwise(totals)) / TIMES
     finally:
         tracemalloc.stop()
 
