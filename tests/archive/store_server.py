@@ -19,6 +19,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import MappingProxyType
 from typing import Any, NamedTuple
 from urllib.parse import parse_qs, unquote, urlsplit
+from uuid import uuid4
 
 import pytest
 
@@ -136,7 +137,7 @@ class Store:
 
     def on_post(self, request: Request) -> Answer:
         if "uploads" in request.query:
-            upload = f"upload-{len(self.uploads)}"
+            upload = uuid4().hex
             self.uploads[upload] = {}
             kind = "InitiateMultipartUploadResult"
             return Answer(200, f"<{kind}><UploadId>{upload}</UploadId></{kind}>".encode())

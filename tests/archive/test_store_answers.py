@@ -152,6 +152,17 @@ def test_a_missing_right_to_remove_is_a_refusal(s3: S3, s3_bucket: ObjectStoreBu
 # -- buckets with rules --------------------------------------------------------------------------------------
 
 
+def test_the_store_gives_no_upload_the_id_of_another(s3: S3) -> None:
+    """Refused uploads are given up and begun anew while others go on."""
+
+    def begin(name: str) -> bytes:
+        return s3.answer(Request("POST", name, {"uploads": ""}, {}, b"")).body
+
+    begun = {begin("a"), begin("b")}
+    s3.answer(Request("DELETE", "a", {"uploadId": next(iter(s3.uploads))}, {}, b""))
+    assert begin("a") not in begun
+
+
 @pytest.mark.parametrize("size", [5, LARGE])
 def test_a_bucket_with_object_lock_gets_checksums(s3: S3, s3_bucket: ObjectStoreBucket, size: int) -> None:
     """It takes nothing without: https://docs.aws.amazon.com/AmazonS3/latest/API/API_PutObject.html"""
