@@ -45,6 +45,8 @@ _SIZE_WORDS: Final = (
 )
 _PART: Final = r"([0-9]{1,19})(?:\.([0-9]{1,19}))? ?([a-zA-Z]+) ?"
 _PARTS_MAX: Final = 6
+_DIGITS_MAX: Final = 100
+"""Of a number without a unit. With more than 308, an int would fit into no float."""
 _EXPECTED: Final = {
     "ms": "is no span of time: write 500ms, 90s, 30m, 2h or 7d, or a number of milliseconds",
     "s": "is no span of time: write 500ms, 90s, 30m, 2h or 7d, or a number of seconds",
@@ -115,10 +117,12 @@ def doubt_moment(ms: int) -> str:
 
 
 def _plain_number(text: str) -> float | None:
+    if len(text) > _DIGITS_MAX:
+        return None
     if re.fullmatch(r"\s*[-+]?[0-9]{1,40}(_[0-9]{1,40}){0,9}\s*", text):
         return int(text)
-    if re.fullmatch(r"\s*[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?\s*|inf", text[:100]):
-        return float(text) if len(text) <= 100 else None
+    if re.fullmatch(r"\s*[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?\s*|inf", text):
+        return float(text)
     return None
 
 

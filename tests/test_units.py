@@ -48,7 +48,7 @@ def test_what_is_understood(unit, typed, number):
         for each in ("", "d", "1M", "1y", "1GB", "-1d", "1m1h", "1h30", "1,5h", "٣d", "0.1ms", True)
     ]
     + [("bytes", each) for each in ("1G", "1m", "7d", "1GB1MB", "0.1B", timedelta(1))]
-    + [("s", "nan"), ("s", "9" * 5000)],
+    + [("s", "nan"), ("s", "9" * 5000), ("bytes", "_".join(["9" * 40] * 10))],
     ids=lambda each: str(each)[:10],
 )
 def test_what_could_mean_something_else_is_refused_by_name(unit, typed):
