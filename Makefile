@@ -188,7 +188,7 @@ jepsen: $(READY)  ## Jepsen's clients and checker on Kafka's port: plain, with t
 	@$(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS)) --transactions --world --seed $(SEED)
 
 surface: $(READY)  ## Write down the API, commands and metrics of this version, which later ones have to keep
-	@PYTHONPATH=. $(BIN)/python tests/compat/surface.py
+	@PYTHONPATH=.:tests/ray $(BIN)/python tests/compat/surface.py
 
 packages: $(READY)  ## The wheel and the sdist of the last commit, checked, in dist (URL=)
 	$(SAY) "wheel and sdist"

@@ -1,8 +1,8 @@
 """What programs, scripts and dashboards are written against: names, arguments, settings, errors, commands,
 flags and metrics. docs/COMPATIBILITY.md promises that they stay.
 
-``make surface`` runs this file, which writes down those of the version in pyproject.toml, with pickles of it.
-``test_released_api.py`` compares today's with all that are written down.
+``make surface`` runs this file, which writes down those of the version in pyproject.toml, with pickles of it
+and the fields of ``--json``. ``test_released_api.py`` compares today's with all that are written down.
 """
 
 from __future__ import annotations
@@ -291,16 +291,19 @@ def path_of(version: str) -> Path:
 
 def write_down(version: str) -> None:
     """Write the file of a version that is not released yet."""
+    from json_fields import json_fields
+
     from tools.release.earlier import RELEASES
 
     tag = subprocess.run(["git", "-C", HERE, "tag", "--list", f"v{version}"], capture_output=True, check=True)
     if tag.stdout or version in RELEASES:
         sys.exit(f"{version} is released, so its file stays as it is: raise the version in pyproject.toml")
+    today = surface()
     lines = [
         f" {json.dumps(part)}: {{\n"
         + ",\n".join(f"  {json.dumps(name)}: {json.dumps(each)}" for name, each in sorted(found.items()))
         + "\n }"
-        for part, found in (surface() | {"pickles": pickles()}).items()
+        for part, found in (today | {"json": json_fields(today["commands"]), "pickles": pickles()}).items()
     ]
     path_of(version).write_text("{\n" + ",\n".join(lines) + "\n}\n")
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from json_fields import OFFLINE, ONLINE, command_of, json_fields
 from released import ARCHIVES
 from surface import RETURNED, by_name, surface, takes
 from travellers import content, travellers
@@ -90,6 +91,27 @@ def test_arguments_that_change_places_are_seen(today: dict[str, Any]) -> None:
     assert "raftlog groups reset takes its arguments in another order" in broken_commands(
         today["commands"], swapped
     )
+
+
+def test_json_has_the_fields_that_it_had(today: dict[str, Any]) -> None:
+    now = json_fields(today["commands"])
+    gone = [
+        f"{release}: `raftlog {line} --json` lacks {field}"
+        for release, written in RELEASES.items()
+        for line, fields in written.get("json", {}).items()
+        for field in fields
+        if field not in now.get(line, ())
+    ]
+    assert gone == []
+
+
+def test_each_command_with_json_has_its_fields_written_down(today: dict[str, Any]) -> None:
+    commands = today["commands"]
+    printing = {
+        name for name, each in commands.items() if any("--json" in one["names"] for one in each["option"])
+    }
+    printing.remove("raftlog produce")  # it reads what `raftlog consume` prints
+    assert {command_of(line, commands) for line in (*ONLINE, OFFLINE)} == printing
 
 
 @pytest.mark.parametrize(("name", "data"), PICKLES.values(), ids=PICKLES)

@@ -1,0 +1,175 @@
+"""The fields that commands print with ``--json``, from a cluster that has one of everything.
+
+``surface.py`` also runs this with the code of an earlier release, so the cluster is set up by what 0.1.0 had.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from typer.testing import CliRunner
+from waiting import PATIENCE_S, until
+
+from raftlog.cli.main import app
+from raftlog.cli.session import Session
+from raftlog.client.log import Log
+from raftlog.config import BrokerConfig
+from raftlog.controller.controller import PlannedMove
+from raftlog.testing.local_cluster import LocalCluster
+
+ONLINE = {
+    "acls check ann read topic orders": "",
+    "acls list": "",
+    "archive check {archive}": "",
+    "archive cuts {archive} --cluster local": "[].state",
+    "archive status": "",
+    "consume orders": "",
+    "dead-letters list jobs": "[].id",
+    "tasks retry jobs {failed}": "",
+    "dead-letters show jobs {letter}": "",
+    "dead-letters retry jobs {letter}": "",
+    "dead-letters remove jobs {letter}": "",
+    "groups describe readers": ".members[].member_id",
+    "groups list": "[].members[].member_id",
+    "groups reset idle orders --to earliest": "",
+    "health --lag 0": ".problems[].kind",
+    "health --ready": "",
+    "queues describe jobs": ".partitions[].partition",
+    "queues list": "[].partitions[].partition",
+    "quotas set producer_byte_rate=1000 consumer_byte_rate=1000 --user ann": "",
+    "quotas remove consumer_byte_rate --user ann": "",
+    "quotas list": "",
+    "rebalance --dry-run": "",
+    "schedules set jobs nightly value --every 1d": "",
+    "schedules list": "",
+    "security": "",
+    "status": ".health.state",
+    "tasks list jobs": "[].id",
+    "tasks show jobs {task}": "",
+    "tasks remove jobs {task}": "",
+    "topics describe orders": "",
+    "topics list": "",
+    "transactions describe payment": "",
+    "transactions list": "[].state",
+    "transactions list --topic ledger": "[].first_offset",
+    "users list": "",
+}
+"""A line, in the order in which they run -> a field that may take a while: it is repeated until then."""
+OFFLINE = "verify {data}"
+IDS = {"{letter}": "dead-letters list jobs", "{task}": "tasks list jobs --state waiting"}
+"""What stands for an id -> the line that lists them. The first is taken."""
+KEYED_BY_DATA = frozenset({"config", "faults", "lag", "limits", "settings", "workers"})
+"""Objects whose keys are names of groups, settings and the like."""
+
+
+def json_fields(commands: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Each line that there is a command for -> paths such as ``.members[].host``.
+
+    Args:
+        commands: as ``surface.py`` describes them.
+    """
+    with TemporaryDirectory() as scratch:
+        data, archive = Path(scratch, "data"), Path(scratch, "archive").as_uri()
+        config = BrokerConfig(archive=archive, archive_interval_ms=1000)
+        with LocalCluster(data_dir=data, config=config) as cluster, one_of_everything(cluster) as failed:
+            shell = Shell(cluster, {"{data}": str(data), "{archive}": archive, "{failed}": failed})
+            found = {line: shell.fields(line, late) for line, late in ONLINE.items() if fits(line, commands)}
+        (report,) = shell.printed(OFFLINE).values()
+    return found | {OFFLINE: sorted({*paths(report, ".*")})}
+
+
+def command_of(line: str, commands: Mapping[str, Any]) -> str | None:
+    """The name of its command, if there is one."""
+    names = (" ".join(["raftlog", *line.split()[:words]]) for words in (2, 1))
+    return next((name for name in names if name in commands), None)
+
+
+def fits(line: str, commands: Mapping[str, Any]) -> bool:
+    """Whether there is such a command with such options."""
+    options = commands.get(command_of(line, commands), {}).get("option", [])
+    needed = {"--json", *(word for word in line.split() if word.startswith("--"))}
+    return needed <= {name for each in options for name in each["names"]}
+
+
+@contextmanager
+def one_of_everything(cluster: LocalCluster) -> Iterator[str]:
+    """Yields the id of one of three tasks that have failed. Two others wait."""
+    with Log(cluster.bootstrap) as log:
+        for topic in ("orders", "ledger", "jobs"):
+            log.create_topic(topic, partitions=1)
+        log.add_user("ann", "secret")
+        log.allow("ann", "read", "topic", "orders")
+        with log.producer() as producer:
+            producer.send("orders", b"value")
+            for _ in range(5):
+                producer.send("jobs", b"value")
+        for group in ("idle", "readers"):
+            log.commit_offsets(group, {("orders", 0): 0})
+        with log.queue("jobs") as queue:
+            for _ in range(3):
+                (task,) = queue.take(timeout=PATIENCE_S)
+                task.fail("on purpose")
+        with (
+            log.consumer("orders", group="readers", auto_commit=False) as consumer,
+            log.producer(transactional_id="payment", transaction_timeout_ms=600_000) as producer,
+            producer.transaction() as transaction,
+        ):
+            consumer.poll(timeout=PATIENCE_S)
+            transaction.send("ledger", b"value")
+            producer.flush()
+            yield task.id
+
+
+class Shell:
+    """Runs lines against a cluster.
+
+    Args:
+        known: what stands for a word -> the word.
+    """
+
+    def __init__(self, cluster: LocalCluster, known: Mapping[str, str]) -> None:
+        self._known = known
+        self._session = Session(
+            connect=lambda _: Log(cluster.bootstrap),
+            start=None,
+            shutdown=None,
+            plan=lambda *_: [PlannedMove("orders", 0, (0,), (1,), 100, "balance")],
+        )
+
+    def printed(self, line: str) -> Any:
+        """What it prints; None if it refuses."""
+        words = [
+            self.printed(IDS[word])[0]["id"] if word in IDS else self._known.get(word, word)
+            for word in line.split()
+        ]
+        done = CliRunner().invoke(app, [*words, "--json"], obj=self._session, catch_exceptions=False)
+        return json.loads(done.stdout or "null")
+
+    def fields(self, line: str, late: str) -> list[str]:
+        """Those of a line. A slow machine has problems for a moment, so they count only where awaited."""
+        found: set[str] = set()
+
+        def has_all() -> bool:
+            found.update(paths(self.printed(line)))
+            return not late or late in found
+
+        until(f"`raftlog {line}` prints {late}", has_all)
+        assert found, f"`raftlog {line}` has printed nothing"
+        return sorted(each for each in found if ".problems[]" not in each or ".problems[]" in late)
+
+
+def paths(value: Any, above: str = "") -> Iterator[str]:
+    """Those of all fields in it."""
+    if isinstance(value, list):
+        for each in value:
+            yield from paths(each, f"{above}[]")
+    elif isinstance(value, dict):
+        for name, each in value.items():
+            yield f"{above}.{name}"
+            if name not in KEYED_BY_DATA:
+                yield from paths(each, f"{above}.{name}")
