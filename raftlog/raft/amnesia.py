@@ -92,6 +92,7 @@ def end_if_caught_up(node: Node) -> None:
     ):
         return
     end(node)
+    node.was_cured = True
     if node.deadline_ms == NEVER:
         node.arm_election()
 

@@ -100,6 +100,7 @@ class Node:
         "uncommitted_bytes",
         "vote",
         "votes",
+        "was_cured",
     )
 
     def __init__(
@@ -124,6 +125,8 @@ class Node:
         """This replica may have lost entries that it acknowledged, and must not vote (see ``amnesia``)."""
         self.in_doubt = False
         """An amnesiac replica that may have lost nothing, and consents to candidates instead."""
+        self.was_cured = False
+        """It was amnesiac, and has caught up with a leader."""
         self.catch_up_index = -1
         """The index that the log of an amnesiac replica must reach; -1: this term's leader has not sent
         one."""

@@ -541,6 +541,11 @@ class RawNode:
         return self._node.amnesiac
 
     @property
+    def was_cured(self) -> bool:
+        """Whether its amnesia has ended because it caught up with a leader, and not in another way."""
+        return self._node.was_cured
+
+    @property
     def leader_heard_ms(self) -> int:
         """When this replica last heard a leader; if it leads, before it was elected."""
         return self._node.leader_heard_ms

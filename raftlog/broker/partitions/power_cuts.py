@@ -50,8 +50,9 @@ class PowerCutLosses:
 
     def applied(self, entry: Entry) -> None:
         """After a loss, an entry was applied. If another replica leads, it has everything, or has left a
-        gap."""
-        if self._node.role is not Role.LEADER and entry.term == self._node.term:
+        gap. So has one that cured this replica, which may lead before it has applied what it was sent."""
+        node = self._node
+        if node.was_cured or (node.role is not Role.LEADER and entry.term == node.term):
             self.has_forgotten = False
 
     def gap_ended(self, *, is_committed: bool) -> None:

@@ -320,3 +320,22 @@ def test_an_internal_topic_is_always_synced() -> None:
     with pytest.raises(ConfigError, match="internal topics are always synced"):
         check_topic("__groups", 1, {"flush": "interval"}, internal=True)
     assert check_topic("t", 1, {"flush": "interval"}) == {"flush": "interval"}
+
+
+def test_a_cured_replica_that_leads_before_it_has_applied_anything_leaves_no_gap() -> None:
+    """Nothing was lost, and the offsets jumped by 2**37."""
+    host = loose_host(4)
+    _, forgetful, _ = crash_and_cut(host)
+    replica = host.replica(forgetful)
+    replica.apply_committed = lambda: None  # as while it reads its entries from the disk
+    host.cluster.network.heal()
+    host.wait(lambda: host.leader_id is not None and not replica.node.amnesiac)
+    with host.loop.node(broker_name(host.leader_id)):
+        host.leader.node.transfer_leadership(replica.replica_id, host.leader.host.now_ms())
+        host.leader.host.mark(host.leader)
+    host.wait(lambda: replica.node.role is Role.LEADER)
+    del replica.apply_committed
+    host.wait(lambda: host.leader_id == forgetful)
+    host.produce(1)
+    assert [record.offset for record in host.consume()] == list(range(6))
+    host.close()
