@@ -43,7 +43,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
-from itertools import pairwise
+from itertools import islice, pairwise
 
 from simulator.anomalies import Anomaly, Kind, show
 from simulator.checker_delivery import check_delivery
@@ -175,9 +175,11 @@ def _check_row(
         if after <= before:
             yield Anomaly(Kind.NON_MONOTONIC_POLL, f"{who} polled {place}@{after} after {before}")
             return
-        missing = [each for each in range(before + 1, after) if each not in passed]
-        if missing and not any(start in starts for start in range(missing[-1] + 1, after + 1)):
-            yield Anomaly(Kind.POLL_SKIP, f"{who} polled {place}@{after} after {before}: {missing[:5]}")
+        between = range(before + 1, after)  # a gap has 2**37
+        last = next((each for each in reversed(between) if each not in passed), None)
+        if last is not None and not any(start in starts for start in range(last + 1, after + 1)):
+            missing = list(islice((each for each in between if each not in passed), 5))
+            yield Anomaly(Kind.POLL_SKIP, f"{who} polled {place}@{after} after {before}: {missing}")
             return
 
 
@@ -216,11 +218,7 @@ def _check_send_skips(history: History) -> list[Anomaly]:
         filled[place].add(offset)
     for place, markers in history.markers.items():
         filled[place] |= markers
-    holes = {
-        place: [each for each in range(history.start(place), max(some)) if each not in some]
-        for place, some in filled.items()
-        if some
-    }
+    holes = {place: _holes(some, history.start(place)) for place, some in filled.items()}
     found = []
     for before, after in _sent_in_a_row(history, offsets):
         some = holes[after.place]
@@ -231,6 +229,12 @@ def _check_send_skips(history: History) -> list[Anomaly]:
             )
             found.append(Anomaly(Kind.SEND_SKIP, f"{text}: nothing is at {some[at]}"))
     return found
+
+
+def _holes(filled: Iterable[int], start: int) -> list[int]:
+    """The first offset of each run of those from ``start`` on that have nothing."""
+    row = [start - 1, *sorted(each for each in filled if each >= start)]
+    return [before + 1 for before, after in pairwise(row) if after > before + 1]
 
 
 def _offsets(history: History) -> dict[bytes, int]:

@@ -176,6 +176,15 @@ def test_a_consumer_goes_on_at_a_log_start_and_nowhere_else() -> None:
     assert kinds(history) == {Kind.POLL_SKIP}
 
 
+def test_a_gap_of_any_size_is_a_finding() -> None:
+    """Listing its offsets took all memory."""
+    history = good()
+    history.sends[b"e"] = Send("p", "t/0", b"e", Outcome.OK, 1 << 37, 1.0)
+    for row in (*history.polls.values(), *history.finals.values()):
+        row.append((1 << 37, b"e"))
+    assert kinds(history) == {Kind.POLL_SKIP, Kind.SEND_SKIP}
+
+
 def test_the_realtime_lag_is_reported() -> None:
     history = good()
     history.seen_at = {b"a": 1.5, b"b": 3.25}
