@@ -147,6 +147,40 @@ class Ledger:
 
     # -- the audit -------------------------------------------------------------------------------------------
 
+    def misses(self, topic: str, found: Sequence[tuple[Place, bytes]], began_s: float) -> bool:
+        """Whether a reader has not found a record that has to be there. Arguments as of :meth:`check`."""
+        there = {name for _, name in found} | self._unsure
+        return any(
+            each.safe_s < began_s and not each.may_be_lost and each.name not in there
+            for each in self._entries.get(topic, {}).values()
+        )
+
+    def held_back(
+        self,
+        topic: str,
+        found: Sequence[tuple[Place, bytes]],
+        everything: Sequence[tuple[Place, bytes]],
+        began_s: float,
+    ) -> list[tuple[Place, bytes]]:
+        """Acknowledged records that a reader did not get because it ended at a transaction that was open.
+
+        Args:
+            found: the committed records that it got.
+            everything: all records, committed or not, in order.
+            began_s: when it began to read.
+        """
+        last = {place.partition: place.offset for place, _ in found}
+        blocked, held = set(), []
+        for place, name in everything:
+            entry = self._entries[topic][name]
+            if place.offset <= last.get(place.partition, -1):
+                continue
+            if entry.transaction and entry.safe_s >= began_s:
+                blocked.add(place.partition)
+            elif place.partition in blocked and entry.safe_s < began_s:
+                held.append((place, name))
+        return held
+
     def check(self, topic: str, found: Sequence[tuple[Place, bytes]], began_s: float) -> None:
         """Compare what a new reader has found in a topic with the accounts.
 

@@ -215,6 +215,9 @@ class Programs:
         names = {}
         for topic in self.topics:
             began_s, found = site.time(), site.ask(partial(_read, topic))
+            if self.ledger.misses(topic, found, began_s):
+                everything = site.ask(partial(_read_remains, topic))
+                found += self.ledger.held_back(topic, found, everything, began_s)
             self.ledger.check(topic, found, began_s)
             names[topic] = {name for _, name in found}
         self._catch_up("the table", self._in_table, names[ORDERS] | names.get(METRICS, set()))

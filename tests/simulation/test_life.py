@@ -102,6 +102,19 @@ def test_a_transaction_is_whole() -> None:
         books.find((0, first))
 
 
+def test_a_reader_may_end_at_an_open_transaction_and_nowhere_else() -> None:
+    books = Books()
+    entries = [books.write(0), books.write(1), books.ledger.send("t", b"open"), books.write(3)]
+    everything = [(Place(0, offset), entry.name) for offset, entry in enumerate(entries)]
+    ledger, began_s = books.ledger, books.now + 1
+    assert ledger.misses("t", everything[:2], began_s)
+    assert not ledger.misses("t", everything[:2] + everything[3:], began_s)
+    assert ledger.held_back("t", everything[:2], everything, began_s) == everything[3:]
+    assert everything[1] not in ledger.held_back("t", everything[:1], everything, began_s)
+    ledger.acknowledge(entries[2], Place(0, 2))
+    assert ledger.held_back("t", everything[:2], everything, began_s) == [], "it had committed"
+
+
 def test_some_seeds_have_a_life_of_each_kind() -> None:
     lives = [life for seed in range(200) if (life := draw_life(seed))]
     assert 15 < len(lives) < 50
