@@ -37,7 +37,8 @@ node                        ``RawNode.check_invariants``, at every change of rol
 ends of transactions        no partition holds a transaction open that its coordinator takes for complete
 halted                      no replica stops because it cannot apply an entry or handle a message
 calm                        before the first fault of disk, network or process no leader is replaced,
-                            unless it hands over itself or its broker ends, however much there is to do
+                            however much there is to do, unless it hands over itself, its broker ends,
+                            or it was elected when a later term had begun
 =========================== ============================================================================
 """
 
@@ -504,6 +505,10 @@ class InvariantChecker:
         before = max((term for term in group.leaders if term != core.term), default=0)
         if self.calm and before > group.ended_term and (core.id, core.term) not in self._handed_over:
             raise Violation(f"calm: {view.name} leads in term {core.term}, and there was no fault")
+        views = (each for broker in self._views.values() for each in broker.values())
+        if self.calm and any(each.group is group and each.term > core.term for each in views):
+            self.counts["elected too late"] += 1
+            group.ended_term = max(group.ended_term, core.term)
         wanted = group.committed.get(group.commit)
         if wanted is not None and core.term < wanted.term:
             # This leader was elected late, after others had been elected in later terms. It need not hold

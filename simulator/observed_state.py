@@ -151,7 +151,8 @@ class Group:
     leaders: dict[int, int] = field(default_factory=dict)
     """term -> replica id."""
     ended_term: int = 0
-    """The last term whose leader's broker has ended, or was asked to."""
+    """The last term whose leader's broker has ended or was asked to, or which was over before it had a
+    leader."""
     rows: dict[tuple[int, int], LoggedEntry] = field(default_factory=dict)
     """(index, crc) -> every entry that was handed to any disk."""
     crcs: dict[tuple[int, int], int] = field(default_factory=dict)

@@ -14,7 +14,8 @@ from raftlog.client.admin.topics import Admin
 from raftlog.config import BrokerConfig
 from simulator.run import Verdict, run_once
 from simulator.sim_cluster import SimCluster, broker_name
-from simulator.swarm import Profile
+from simulator.swarm import Profile, draw
+from simulator.workload import Workload
 
 TOPIC = "many"
 PARTITIONS = 60
@@ -128,6 +129,18 @@ RUSH = Profile(3, values=5, fault_count=0, work_seconds=0.0025)
 
 def test_without_a_fault_no_leader_is_replaced() -> None:
     assert run_once(RUSH).verdict is Verdict.GOOD
+
+
+def test_a_candidate_that_wins_too_late_is_no_leader_that_is_replaced() -> None:
+    """Found by seed 225: after a restart of all, another one campaigned in the next term by then."""
+    workload = Workload(replace(draw(225), life=None))
+    try:
+        workload.cluster.invariants.calm = True
+        workload.cluster.start()
+        workload._rush()
+    finally:
+        workload.close()
+    assert workload.cluster.invariants.counts["elected too late"]
 
 
 def test_the_simulator_notices_a_leader_that_is_replaced_without_a_fault(
