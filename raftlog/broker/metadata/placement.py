@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -37,6 +37,27 @@ class BrokerInfo:
     replicas: int = 0
     leaders: int = 0
     """Partitions whose preferred leader it is."""
+
+
+def stand_ins(
+    others: Sequence[BrokerInfo], usable: int, factor: int, alive: Container[int], draining: Container[int]
+) -> list[BrokerInfo]:
+    """Brokers that make up for too few that run and stay; none if they cannot.
+
+    First come those that are down and will catch up, then those that drain. One that was drained and is down
+    has probably left for good, so such brokers never hold half of a partition's replicas.
+
+    Args:
+        others: the brokers that are down or drain.
+        usable: how many run and stay.
+        factor: replicas of each partition.
+        alive: ids.
+        draining: ids.
+    """
+    ranked = sorted(others, key=lambda each: (each.id in draining, each.id not in alive, each.replicas))
+    chosen = ranked[: max(factor - usable, 0)]
+    gone = sum(each.id in draining and each.id not in alive for each in chosen)
+    return chosen if usable + len(chosen) == factor and 2 * gone < factor else []
 
 
 def place_replicas(

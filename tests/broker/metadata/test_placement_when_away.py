@@ -1,0 +1,47 @@
+"""Where new partitions go when too few brokers are up and stay."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftlog.broker.metadata.placement import BrokerInfo, stand_ins
+from raftlog.client.admin.topics import Admin
+from tests.broker.host_kit import Host
+
+
+def holders(brokers: int, drained: list[int], down: list[int]) -> set[int]:
+    """The brokers of a new topic with three replicas."""
+    host = Host(brokers=brokers)
+    admin = Admin(host.client("admin"))
+    try:
+        host.cluster.run(admin.drain(drained), node="admin")
+        host.loop.run_for(10.0)  # they hand over their votes
+        for broker_id in down:
+            host.cluster.stop_broker(broker_id)
+        host.loop.run_for(10.0)
+        host.cluster.run(admin.create_topic("new", 6, 3, None, False, 30.0), node="admin")
+        topic = max(host.cluster.brokers.values(), key=lambda each: each.image.applied_index).image.topics[
+            "new"
+        ]
+        return {broker_id for each in topic.partitions for _, broker_id in each.replicas}
+    finally:
+        host.close()
+
+
+def test_a_broker_that_restarts_is_preferred_to_those_that_have_left() -> None:
+    """These hold least, so a partition had all its replicas there, and never a leader."""
+    assert holders(6, drained=[3, 4, 5], down=[2, 3, 4, 5]) == {0, 1, 2}
+
+
+def test_one_that_drains_and_runs_is_preferred_to_one_that_has_left() -> None:
+    assert holders(5, drained=[2, 3, 4], down=[3, 4]) == {0, 1, 2}
+
+
+def test_a_minority_may_be_on_a_broker_that_was_drained_for_a_repair() -> None:
+    assert holders(3, drained=[2], down=[2]) == {0, 1, 2}
+
+
+@pytest.mark.parametrize(("usable", "factor"), [(1, 3), (1, 2), (0, 1), (3, 7), (3, 3), (3, 0)])
+def test_nobody_stands_in_if_half_would_have_left_or_it_is_of_no_use(usable: int, factor: int) -> None:
+    gone = [BrokerInfo(each, f"node-{each}") for each in (7, 8, 9)]
+    assert stand_ins(gone, usable, factor, alive=(), draining=(7, 8, 9)) == []
