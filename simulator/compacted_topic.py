@@ -74,6 +74,10 @@ class _Write:
     outcome: Outcome = Outcome.OPEN
     offset: int = -1
 
+    def is_within(self, end: int) -> bool:
+        """Whether it cannot be beyond a reader's end, where it may have replaced what that was to read."""
+        return self.outcome is Outcome.FAILED or 0 <= self.offset < end
+
 
 class CompactedTopic:
     """The clients of one run that use the compacted topic.
@@ -259,7 +263,7 @@ class CompactedTopic:
             return False
         end = ends[TopicPartition(TOPIC, 0)]
         for key, least in acknowledged.items():
-            if least >= 0 and self._writes[key][least].offset < end:
+            if least >= 0 and all(each.is_within(end) for each in self._writes[key][least:]):
                 self._check_value(key, least, found.get(key))
         self.counts["tables read"] += 1
         return True

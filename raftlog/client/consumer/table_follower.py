@@ -39,6 +39,10 @@ T = TypeVar("T")
 
 RECORDS_AT_ONCE: Final = 1000
 """Others on the event loop wait while so many records are taken."""
+_LOOKS_AGAIN: Final = 3
+"""While a table loads, compaction may remove a record for a newer one beyond the end, and the rows have
+neither. So the end is looked up again, at most so often: a busy topic's moves for ever, and each round is
+shorter than the one before."""
 _CONFIG: Final = ConsumerConfig(auto_offset_reset="none")
 
 
@@ -104,13 +108,15 @@ class TableFollower:
         try:
             await core.start()
             core.seek_to_beginning(())
-            ends = await core.assignment.end_offsets()
+            ends, looks_left = await core.assignment.end_offsets(), _LOOKS_AGAIN
             while not core.lacks_topic:
                 seen = core.arrivals
                 core.read_added()
                 taken = core.take(RECORDS_AT_ONCE)
                 core.assignment.undo = None
                 self._apply(taken, rows)
+                if self._core is None and looks_left and has_reached(core, ends):
+                    ends, looks_left = await core.assignment.end_offsets(), looks_left - 1
                 if self._core is None and has_reached(core, ends):
                     self.rows, self.is_loaded, self._core = rows, True, core
                 self._waiting.wake()

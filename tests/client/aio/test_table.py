@@ -11,6 +11,9 @@ import pytest
 
 import raftlog
 from raftlog import aio
+from raftlog.client.consumer import table_follower
+from raftlog.client.consumer.assignment import Assignment
+from raftlog.config import ConsumerConfig
 from raftlog.errors import (
     Closed,
     ConfigError,
@@ -22,6 +25,8 @@ from raftlog.errors import (
 )
 from raftlog.record.types import RecordMetadata
 from simulator.sim_cluster import broker_name
+from tests.broker.host_kit import TOPIC as COMPACTED
+from tests.broker.host_kit import Host
 from tests.client.fake_cluster import SimWorld
 from tests.client.transaction_kit import OTHER, PARTITIONS, TOPIC, TXN, TransactionWorld
 
@@ -219,3 +224,37 @@ def test_what_cannot_be_looked_up_or_waited_for_says_so(world: SimWorld) -> None
                 pass
 
     with_table(world, work)
+
+
+def test_a_key_that_is_compacted_while_the_table_loads_is_in_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its record was removed for one beyond the end, and the table was shown with neither."""
+    host = Host(topic={"cleanup_policy": "compact", "min_cleanable_dirty_ratio": 0.0})
+    monkeypatch.setattr(table_follower, "_CONFIG", ConsumerConfig(prefetch_bytes=64 << 10))
+    end_offsets = Assignment.end_offsets
+
+    async def work() -> None:
+        async with aio.Log(host.cluster.bootstrap, lambda _: host.client("user")) as log:
+            producer = log.producer(linger_ms=0, compression="none")
+
+            async def write(*keys: object) -> int:
+                for key in keys:
+                    written = await (await producer.send(COMPACTED, bytes(30_000), key=str(key).encode()))
+                return written.offset
+
+            async def be_overtaken(assignment: Assignment) -> Any:
+                monkeypatch.setattr(Assignment, "end_offsets", end_offsets)
+                ends = await end_offsets(assignment)
+                newer = await write(*range(100, 200), "hot")
+                await write(*range(200, 240))
+                while host.leader.log.segments[0].base_offset <= newer:
+                    await asyncio.sleep(0.1)
+                return ends
+
+            await write(*range(100), "hot")
+            monkeypatch.setattr(Assignment, "end_offsets", be_overtaken)
+            monkeypatch.setattr(table_follower, "LOOKUP_TIMEOUT_S", 100.0)
+            async with producer, log.table(COMPACTED) as table:
+                assert b"hot" in table
+
+    host.cluster.run(work(), node="user", seconds=200.0)
+    host.close()
