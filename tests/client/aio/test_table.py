@@ -246,8 +246,8 @@ def test_a_key_that_is_compacted_while_the_table_loads_is_in_it(monkeypatch: pyt
                 ends = await end_offsets(assignment)
                 newer = await write(*range(100, 200), "hot")
                 await write(*range(200, 240))
-                while host.leader.log.segments[0].base_offset <= newer:
-                    await asyncio.sleep(0.1)
+                await asyncio.sleep(60.0)
+                assert host.leader.log.segments[0].base_offset > newer, "it is compacted by now"
                 return ends
 
             await write(*range(100), "hot")
