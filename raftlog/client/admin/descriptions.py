@@ -1,5 +1,6 @@
-"""What ``describe_topic``, ``describe_group`` and ``describe_cluster`` return, made from the brokers'
-answers."""
+"""The result types of ``describe_topic``, ``describe_group`` and ``describe_cluster``, and the functions that
+build them from broker responses.
+"""
 
 # ruff: noqa: RUF012  (these are structs, and msgspec copies an empty default for each instance)
 
@@ -22,14 +23,17 @@ LEADER = "leader"
 
 
 class PartitionDescription(Description, frozen=True):
-    """One partition of a topic. Offsets and term are the leader's. Without a leader, they are those of the
-    replica with the most committed records."""
+    """Describes one partition of a topic.
+
+    The offsets and the term come from the leader. If there is no leader, they come from the replica with the
+    most committed records.
+    """
 
     index: int
     leader: int | None
-    """The leader's broker id; None if there is no leader."""
+    """The leader's broker id, or None if there is no leader."""
     replicas: list[int]
-    """Broker ids, the preferred leader first."""
+    """The ids of the brokers that hold a replica, starting with the preferred leader."""
     term: int
     start_offset: int
     end_offset: int
@@ -37,152 +41,183 @@ class PartitionDescription(Description, frozen=True):
     committed: int
     """The offset after the last committed record."""
     lagging: list[int]
-    """Ids of the brokers whose replica is behind or out of service, or that do not answer."""
+    """The ids of the brokers that do not respond, or whose replica is behind or out of service."""
     records: int = 0
     """The number of committed records. Transaction markers and records that compaction has removed have
     offsets too, but are not counted."""
     clean_bytes: int = 0
-    """Of a compacted topic: bytes of the records that the last compaction has left."""
+    """For a compacted topic, the size of the records that remained after the last compaction."""
     dirty_bytes: int = 0
-    """Of a compacted topic: bytes that were written since."""
+    """For a compacted topic, the number of bytes written since the last compaction."""
     size_bytes: int = 0
-    """Bytes of one replica's log on disk."""
+    """The size of one replica's log on disk."""
     faults: dict[int, str] = {}
-    """Broker id -> why its replica is out of service, or does not vote."""
+    """Maps a broker id to the reason why its replica is out of service or does not vote."""
     missing: list[tuple[int, int]] = []
-    """(first offset, the one after the last) of records that are damaged or lost and that no replica has."""
+    """The offset ranges whose records are damaged or lost on all replicas, as (start, exclusive end)
+    pairs.
+    """
     replica_states: list[ReplicaDescription] = []
-    """How each of ``replicas`` is, how far behind, and why; after them those that join or leave and lag."""
+    """The state and lag of each replica in ``replicas``, with the reason for any lag. Lagging replicas that
+    are being added or removed follow at the end.
+    """
 
     _first_fields = 14
 
 
 class TopicDescription(Description, frozen=True):
-    """One topic."""
+    """Describes one topic and its partitions."""
 
     name: str
     topic_id: str
     config: dict[str, Any]
-    """The settings with which it was created."""
+    """The topic's settings."""
     partitions: list[PartitionDescription]
 
 
 class BrokerDescription(Description, frozen=True):
-    """One broker."""
+    """Describes one broker."""
 
     id: int
     node_id: str
     address: str
-    """host:port"""
+    """The broker's address, as host:port."""
     state: str
-    """"alive", "draining" or "lost"."""
+    """The broker's state: "alive", "draining" or "lost"."""
     pid: int
     replicas: int
-    """How many replicas of topics it holds, as the metadata say if it does not answer. Every broker also has
-    one of the metadata, which counts only while it votes and the broker drains or is lost: at 0 the broker
-    may be stopped."""
+    """The number of topic replicas on the broker. If the broker does not respond, the number comes from the
+    metadata.
+
+    Every broker also has a replica of the metadata. That replica counts only if it is a voter and the broker
+    is draining or lost, so a broker can safely be stopped once this number is 0.
+    """
     leaders: int
-    """How many of these replicas are leaders."""
+    """The number of partitions that the broker leads."""
     totals: dict[str, int]
     """Counters since the broker was started: records_in, bytes_in, bytes_out, elections_won."""
     storage_fault: str = ""
-    """Why the broker cannot write to its disk; empty if it can."""
+    """The reason why the broker cannot write to its disk, or an empty string if it can."""
     free_bytes: int | None = None
-    """Free space on its device; None: unknown."""
+    """The free space on the broker's disk, or None if it is unknown."""
     kafka: str = ""
-    """host:port for Kafka clients; empty: they cannot connect."""
+    """The host:port for Kafka clients, or an empty string if the broker does not accept them."""
     certificate_expires_ms: int | None = None
-    """When the certificate that its setting ``tls_cert_file`` names expires; None: it has none."""
+    """The expiry time of the certificate in the broker's ``tls_cert_file``, or None if it has no such
+    certificate.
+    """
     archive_fault: str = ""
-    """Why the broker could not write to the archive; empty: it could, or there is none."""
+    """The reason why the broker could not write to the archive. Empty if writing succeeded or there is no
+    archive.
+    """
     unsaved_s: int | None = None
-    """For how many seconds the archive lacks what was acknowledged, as far as the broker knows; None: there
-    is no archive."""
+    """How many seconds the archive lags behind the acknowledged writes, as far as this broker knows. The
+    value is None if there is no archive.
+    """
     left_out: int = 0
-    """How many partitions lack their newest records there, because they have no leader."""
+    """The number of partitions whose newest records are missing from the archive because they have no
+    leader.
+    """
     archive_taken_by: str = ""
-    """Id of the cluster that has gone on from the archive; empty: none has."""
+    """The id of the cluster that has taken over the archive, or an empty string if none has."""
     archive_missing: list[str] = []
-    """What the broker knows to be missing in the archive."""
+    """Descriptions of the data that the broker has found to be missing from the archive."""
     archive_rewritten: list[str] = []
-    """What was missing there, and was written again within the last hour."""
+    """Descriptions of the data that was missing from the archive and was uploaded again within the last
+    hour.
+    """
     archive_unremoved: str = ""
-    """Why the archive's store does not remove what nobody needs any more; empty: it does."""
+    """The reason why obsolete objects cannot be deleted from the archive, or an empty string if deletion
+    works.
+    """
     archive: str = ""
-    """URL of the cluster's folder in the archive; empty: the broker has none."""
+    """The URL of the cluster's folder in the archive, or an empty string if the broker has no archive."""
     archive_claimed_s: int | None = None
-    """So many seconds ago the cluster last said there that it runs. Another one may have taken over since."""
+    """Seconds since the cluster last recorded in the archive that it is running. Another cluster may have
+    taken over the archive since then.
+    """
     knows_no_cut: bool = False
-    """It has had part in no cut since its start, from which ``unsaved_s`` counts then: more may be
-    missing."""
+    """True if the broker has not taken part in an archive cut (cluster snapshot) since it started.
+    ``unsaved_s`` is then measured from the broker's start, and the real lag may be larger.
+    """
     settings: dict[str, Any] | None = None
-    """Those of BrokerConfig that were set explicitly; None: the broker does not answer, is too old to say, or
-    the user may not describe the cluster's configs."""
+    """The BrokerConfig settings that were set explicitly. The value is None if the broker does not respond,
+    if its version does not report settings, or if the user is not allowed to describe the cluster's configs.
+    """
 
     _first_fields = 16
 
 
 class MemberDescription(Description, frozen=True):
-    """One member of a group."""
+    """Describes one member of a consumer group."""
 
     member_id: str
     client_id: str
-    """Names the member's process: host:pid:random."""
+    """Identifies the member's process, in the form host:pid:random."""
     host: str
-    """The host from which it is connected."""
+    """The host from which the member is connected."""
     epoch: int
     state: str
-    """"stable", "unrevoked" (has partitions to give up) or "unreleased" (waits for partitions)."""
+    """The member's state: "stable", "unrevoked" (it still has to give up partitions) or "unreleased" (it
+    waits for other members to release partitions).
+    """
     topics: list[str]
     partitions: list[TopicPartition]
-    """The partitions that are assigned to it now."""
+    """The partitions that are currently assigned to the member."""
 
 
 class GroupOffsetDescription(Description, frozen=True):
-    """A partition of a topic that a group reads, or has read."""
+    """Describes a group's committed offset and lag in one partition."""
 
     topic: str
     partition: int
     committed: int | None
-    """The offset of the next record to read; None: nothing was committed."""
+    """The offset of the next record to read, or None if the group has not committed an offset."""
     end: int
     lag: int
-    """How many offsets the group is behind the end. Where nothing was committed, or what was committed no
-    longer exists, it counts from the first record: a consumer begins there, unless it sets
-    ``auto_offset_reset``."""
+    """The number of offsets between the group's committed offset and the end of the partition.
+
+    If no offset was committed, or the committed offset no longer exists, the lag is counted from the first
+    record. A consumer starts there unless it sets ``auto_offset_reset``.
+    """
     metadata: str
     member_id: str | None
-    """The member to which the partition is assigned now."""
+    """The member to which the partition is currently assigned, if any."""
 
 
 class GroupDescription(Description, frozen=True):
-    """One consumer group."""
+    """Describes one consumer group."""
 
     name: str
     state: str
-    """"empty", "reconciling" or "stable"."""
+    """The group's state: "empty", "reconciling" or "stable"."""
     epoch: int
     assignor: str
     members: list[MemberDescription]
     offsets: list[GroupOffsetDescription]
     protocol: str = "consumer"
-    """"consumer": the coordinator assigns the partitions (KIP-848). "classic": these are Kafka clients that
-    assign them among themselves."""
+    """The protocol is "consumer" if the coordinator assigns the partitions (KIP-848), and "classic" if the
+    members are Kafka clients that assign the partitions among themselves.
+    """
 
     @property
     def lag(self) -> int:
-        """How many offsets the group is behind, in all of its partitions together."""
+        """The group's total lag over all of its partitions, in offsets."""
         return sum(each.lag for each in self.offsets)
 
     @property
     def uncommitted(self) -> int:
-        """In how many partitions there are records, and it has committed nothing."""
+        """The number of partitions that have records but no committed offset for this group."""
         return sum(each.committed is None and each.lag > 0 for each in self.offsets)
 
     @property
     def doubt(self) -> str:
-        """ "not committed" or "partly committed" if ``lag`` counts from the first record, everywhere or in
-        some partitions; else empty."""
+        """A caveat for ``lag``, which is counted from the first record in partitions without a committed
+        offset.
+
+        The value is "not committed" if the group has no committed offsets at all, "partly committed" if some
+        partitions with records have none, and an empty string otherwise.
+        """
         return _doubt(self.offsets)
 
 
@@ -191,24 +226,25 @@ class Reader(msgspec.Struct, frozen=True):
 
     group: str
     lag: int
-    """How many offsets it is behind there."""
+    """The group's lag in this topic, in offsets."""
     doubt: str
-    """As :attr:`GroupDescription.doubt`."""
+    """A caveat for ``lag`` if offsets have not been committed. See :attr:`GroupDescription.doubt`."""
 
 
 class ClusterDescription(Description, frozen=True):
-    """A cluster."""
+    """Describes a cluster, its brokers and its internal topics."""
 
     name: str
     cluster_id: str
     brokers: list[BrokerDescription]
     metadata: PartitionDescription | None = None
-    """The Raft group that holds the cluster's metadata; None: no broker has described it."""
+    """The Raft group that holds the cluster's metadata, or None if no broker has described it."""
     internal: list[TopicDescription] = []
-    """The internal topics, of groups and transactions, if they exist."""
+    """The internal topics that store groups and transactions, if they exist."""
     controller_silent_s: int | None = None
-    """Seconds since the controller, which runs in the metadata actor, last asked a broker anything. It does
-    so every few seconds. None: no broker can say."""
+    """Seconds since the controller last contacted any broker, or None if no broker reports this. The
+    controller runs in the metadata actor, and normally polls the brokers every few seconds.
+    """
 
     _first_fields = 5
 
@@ -216,14 +252,14 @@ class ClusterDescription(Description, frozen=True):
 def describe_partitions(
     topic: TopicRow, statuses: Sequence[BrokerStatusResponse]
 ) -> list[PartitionDescription]:
-    """Describe a topic's partitions from the answers of the brokers that host them."""
+    """Describe a topic's partitions, using the status responses of the brokers that host them."""
     return describe_topics([topic], statuses)[0].partitions
 
 
 def describe_topics(
     topics: Iterable[TopicRow], statuses: Sequence[BrokerStatusResponse]
 ) -> list[TopicDescription]:
-    """Describe topics, in the order given, from the answers of all brokers."""
+    """Describe topics in the given order, using the status responses of all brokers."""
     seen: dict[tuple[str, int], dict[int, ReplicaRow]] = {}
     for status in statuses:
         for row in status.replicas:
@@ -249,7 +285,7 @@ def _describe_partitions(
 
 
 def describe_metadata(statuses: Sequence[BrokerStatusResponse]) -> PartitionDescription | None:
-    """Describe the metadata group from the answers of the brokers."""
+    """Describe the metadata Raft group, using the status responses of the brokers."""
     rows = {status.broker.id: row for status in statuses for row in status.replicas if row.topic == METADATA}
     best = max(
         rows.values(), key=lambda row: (row.role == LEADER, row.term, row.committed_offset), default=None
@@ -259,7 +295,9 @@ def describe_metadata(statuses: Sequence[BrokerStatusResponse]) -> PartitionDesc
 
 
 def controller_silent_s(statuses: Sequence[BrokerStatusResponse]) -> int | None:
-    """See :attr:`ClusterDescription.controller_silent_s`."""
+    """Return the seconds since the controller last contacted any broker, or None if no broker reports
+    this.
+    """
     return min((each.controller_silent_s for each in statuses if each.controller_silent_s >= 0), default=None)
 
 
@@ -299,7 +337,7 @@ def _count_records(row: ReplicaRow) -> int:
     records = (row.committed_offset - row.start_offset - row.markers - missing) % GAP_OFFSETS
     return (
         records if records < GAP_OFFSETS // 2 else 0
-    )  # just below a gap: a few markers too many were counted
+    )  # the modulo wrapped around because a few too many markers were counted
 
 
 def _progress(row: ReplicaRow) -> tuple[int, int]:
@@ -309,8 +347,10 @@ def _progress(row: ReplicaRow) -> tuple[int, int]:
 def describe_brokers(
     known: Iterable[BrokerRow], topics: Iterable[TopicRow], statuses: Sequence[BrokerStatusResponse]
 ) -> list[BrokerDescription]:
-    """Describe all brokers that the metadata names, from what these say of all topics, and from the brokers'
-    answers. A broker that did not answer is lost."""
+    """Describe all brokers in the metadata, using their replica assignments and their status responses.
+
+    A broker that did not respond is described as lost.
+    """
     answers = {status.broker.id: status for status in statuses}
     metadata = describe_metadata(statuses)
     voters = () if metadata is None else metadata.replicas
@@ -360,7 +400,7 @@ def describe_brokers(
 
 
 def describe_members(row: GroupRow, names: Mapping[bytes, str]) -> list[MemberDescription]:
-    """Describe the members of a group; ``names`` are the topics' names by id."""
+    """Describe the members of a group. ``names`` maps topic ids to topic names."""
     return [
         MemberDescription(
             each.member_id,
@@ -383,13 +423,15 @@ def describe_members(row: GroupRow, names: Mapping[bytes, str]) -> list[MemberDe
 def partitions_of_group(
     committed: Iterable[TopicPartition], members: Iterable[MemberDescription], sizes: Mapping[str, int]
 ) -> list[TopicPartition]:
-    """Every partition of the topics that a group reads: it has members that subscribe to them, or it has
-    committed offsets there. It will come to the other partitions of such a topic, too.
+    """Return all partitions of the topics that a group reads.
+
+    A group reads a topic if a member subscribes to it, or if the group has committed an offset in any of its
+    partitions. The topic's other partitions are included because the group will read them eventually.
 
     Args:
-        committed: where the group has committed offsets.
-        members: its members.
-        sizes: topic -> number of partitions, of all topics that exist.
+        committed: The partitions in which the group has committed offsets.
+        members: The members of the group.
+        sizes: The number of partitions of each existing topic.
     """
     topics = {name.topic for name in committed}
     for member in members:
@@ -398,8 +440,11 @@ def partitions_of_group(
 
 
 def next_offset(committed: GroupOffset | None, start: int) -> int:
-    """Where a group goes on in a partition: at what it has committed, unless that was nothing, or was removed
-    since."""
+    """Return the offset at which a group resumes reading a partition.
+
+    This is the committed offset, or ``start`` if nothing was committed or the committed offset has since been
+    deleted.
+    """
     return start if committed is None else max(committed.offset, start)
 
 
@@ -409,8 +454,11 @@ def describe_offsets(
     spans: Mapping[TopicPartition, tuple[int, int]],
     read: Collection[TopicPartition] = (),
 ) -> list[GroupOffsetDescription]:
-    """Describe a group's offsets in every partition of ``spans``, which has where the group goes on there,
-    and the end. In the partitions of ``read``, no record is left to read between the two."""
+    """Describe a group's committed offset and lag in each partition of ``spans``.
+
+    ``spans`` maps a partition to the offset at which the group resumes and the end offset. ``read`` lists the
+    partitions that have no readable record between these two offsets, and whose lag is therefore 0.
+    """
     owners = {name: member.member_id for member in members for name in member.partitions}
     found = []
     for name, (begin, end) in spans.items():
@@ -429,7 +477,7 @@ def _doubt(offsets: Sequence[GroupOffsetDescription]) -> str:
 
 
 def readers_by_topic(groups: Iterable[GroupDescription]) -> dict[str, list[Reader]]:
-    """Topic -> the groups that read it, first those that are furthest behind."""
+    """Return the groups that read each topic, sorted by descending lag."""
     found: dict[str, list[Reader]] = {}
     for group in groups:
         of_group: dict[str, list[GroupOffsetDescription]] = {}

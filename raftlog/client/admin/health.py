@@ -1,7 +1,7 @@
-"""Decide whether a cluster is well and, if it is not, what is wrong and what to do.
+"""Checks whether a cluster is healthy and, if it is not, reports what is wrong and what to do.
 
-:func:`judge` decides that from descriptions alone, so that the command line and programs say the same.
-:func:`check` asks a cluster for these descriptions.
+:func:`judge` works from descriptions alone, so that the command line and the Python API give the same result.
+:func:`check` first fetches these descriptions from a cluster.
 """
 
 from __future__ import annotations
@@ -31,53 +31,61 @@ from raftlog.telemetry.visible import shell_command, visible
 from raftlog.units import about_size, about_span
 
 LAG_MAX: Final = 100_000
-"""A consumer group that is more records behind, all partitions together, is a problem."""
+"""A consumer group is reported as a problem if its lag, summed over all partitions, exceeds this many
+records.
+"""
 ROOM_MIN_BYTES: Final = 256 * 1024 * 1024
-"""A broker's device with less free space than this is a problem."""
+"""A broker is reported as a problem if its disk has less free space than this."""
 CERTIFICATE_MIN_MS: Final = 14 * 86_400_000
-"""A broker's certificate that expires sooner is a problem."""
+"""A broker's certificate is reported as a problem if it expires within this time."""
 IDLE_S_MAX: Final = 600
-"""A queue with tasks and without workers is a problem after this time."""
+"""A queue is reported as a problem if it has waiting tasks, has no workers, and has been idle for this
+time.
+"""
 UNSAVED_MAX_S: Final = 60
-"""When the archive lacks more than what was acknowledged in this time, that is a problem."""
+"""The archive is reported as a problem if it lags behind the acknowledged writes by more than this time."""
 UNSAVED_FAILING_S: Final = 600
 CONTROLLER_SILENT_MAX_S: Final = 30
-"""The controller looks at the brokers every two seconds, and Ray restarts its actor within a few."""
+"""The controller is reported as a problem if it has not contacted any broker for this time. It normally polls
+the brokers every two seconds, and Ray restarts its actor within a few seconds.
+"""
 _NAMED_MAX: Final = 3
-"""A sentence names so many partitions or brokers, and counts the others."""
+"""The maximum number of partitions or brokers that a message lists by name. The rest are only counted."""
 _GROUPS_AT_ONCE: Final = 16
 
 Severity: TypeAlias = Literal["failing", "attention"]
 
 
 class Problem(Description, frozen=True):
-    """One thing that is wrong."""
+    """A problem found by the health check, with its suggested remedy."""
 
     kind: str
-    """"metadata", "power", "damaged", "unwritable", "disk", "missing", "room", "lost", "drain", "behind",
-    "controller", "certificate", "archive", "lag", "queue" or "dead"."""
+    """The category of the problem: "metadata", "power", "damaged", "unwritable", "disk", "missing", "room",
+    "lost", "drain", "behind", "controller", "certificate", "archive", "lag", "queue" or "dead".
+    """
     severity: Severity
-    """"failing": something cannot be written or changed. "attention": everything works, but may not for
-    long."""
+    """The severity is "failing" if something cannot be written or changed. It is "attention" if everything
+    still works, but may stop working soon.
+    """
     what: str
     do: str
-    """What to do about it."""
+    """The suggested remedy."""
 
     def __str__(self) -> str:
         return f"{self.what}: {self.do}"
 
 
 class Health(Description, frozen=True):
-    """Whether a cluster is well."""
+    """The result of a cluster health check."""
 
     problems: list[Problem]
-    """The worst first."""
+    """The problems that were found, the most severe first."""
     summary: str = "all is well"
-    """One sentence: the cause of the worst problem, how much it concerns, and what to do."""
+    """One sentence that gives the cause of the most severe problem, how much is affected, and what to do."""
 
     @property
     def state(self) -> Literal["well", "attention", "failing"]:
-        """The severity of the worst problem."""
+        """The severity of the most severe problem, or "well" if there are no problems."""
         return self.problems[0].severity if self.problems else "well"
 
     def __str__(self) -> str:
@@ -91,14 +99,14 @@ def judge(
     lag_max: int = LAG_MAX,
     queues: Iterable[QueueDescription] = (),
 ) -> Health:
-    """Decide whether all is well.
+    """Evaluate the health of a cluster from its descriptions.
 
     Args:
-        cluster: what ``log.describe_cluster()`` returns.
-        topics: what ``log.describe_topic(name)`` returns for each topic.
-        groups: what ``log.describe_group(name)`` returns for each group.
-        lag_max: how many records a group may be behind.
-        queues: what ``log.describe_queues()`` returns.
+        cluster: The result of ``log.describe_cluster()``.
+        topics: The result of ``log.describe_topic(name)`` for each topic.
+        groups: The result of ``log.describe_group(name)`` for each group.
+        lag_max: The largest lag of a group, in records, that is not reported as a problem.
+        queues: The result of ``log.describe_queues()``.
     """
     every, queues = [*topics, *cluster.internal], list(queues)
     found = [
@@ -128,7 +136,11 @@ def judge(
 def _summary(
     problems: Sequence[Problem], cluster: ClusterDescription, topics: Sequence[TopicDescription]
 ) -> str:
-    """Name the cause of the worst problem, and count what it concerns; other problems are counted."""
+    """Summarise the problems in one sentence.
+
+    The sentence names the cause of the most severe problem and how much it affects. Problems with other
+    causes are only counted.
+    """
     kind = problems[0].kind
     if kind in _OF_MISSING_BROKERS:
         same = [each for each in problems if each.kind in _OF_MISSING_BROKERS]
@@ -144,7 +156,7 @@ def _summary(
 
 
 _OF_MISSING_BROKERS: Final = ("metadata", "unwritable", "lost", "behind")
-"""Kinds of problems that brokers cause which do not answer."""
+"""The kinds of problems that unresponsive brokers cause."""
 
 
 def _missing_brokers(
@@ -167,8 +179,10 @@ def _count_partitions(
     topics: Sequence[TopicDescription],
     is_meant: Callable[[PartitionDescription], bool],
 ) -> tuple[str, int]:
-    """How many there are, in words and as a number. Internal ones are named apart, because no list of topics
-    has them."""
+    """Count the partitions that match ``is_meant``, and return the count both as a phrase and as a number.
+
+    The phrase mentions internal partitions separately, because they do not appear in topic listings.
+    """
     total = sum(is_meant(each) for topic in topics for each in topic.partitions)
     internal = sum(is_meant(each) for topic in cluster.internal for each in topic.partitions)
     if 0 < internal == total:
@@ -211,7 +225,9 @@ def _waits_for_consent(partition: PartitionDescription) -> bool:
 
 
 def _powerless(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Problem]:
-    """Partitions that will have no leader until somebody accepts that records may be lost."""
+    """Report partitions that stay leaderless after a power failure until an operator accepts possible data
+    loss.
+    """
     stuck = {
         f"{topic.name}[{each.index}]": topic
         for topic in topics
@@ -236,14 +252,17 @@ def _powerless(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Pro
 
 
 def _is_damaged(partition: PartitionDescription, cluster: ClusterDescription) -> bool:
-    """Whether every replica says why it does not run, and no disk is to blame that may work again."""
+    """Return whether the partition is leaderless because all of its replicas report a fault.
+
+    Return False if the disk of one of their brokers has failed, because that disk may recover.
+    """
     failed = {broker.id for broker in cluster.brokers if broker.storage_fault}
     faults, replicas = partition.faults, set(partition.replicas)
     return partition.leader is None and bool(faults) and faults.keys() >= replicas and not failed & replicas
 
 
 def _damaged(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> Iterator[Problem]:
-    """Partitions of which no replica can run. Their data are kept."""
+    """Report partitions in which no replica can run. Their data is kept on disk."""
     for topic in topics:
         for each in topic.partitions:
             if _is_damaged(each, cluster) and not _waits_for_consent(each):
@@ -258,7 +277,7 @@ def _damaged(cluster: ClusterDescription, topics: Sequence[TopicDescription]) ->
 
 
 def _missing(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Problem]:
-    """Records that no replica has any more, unless the topic accepts losses."""
+    """Report records that all replicas have lost, unless the topic's settings accept data loss."""
     for topic in topics:
         for each in topic.partitions:
             if each.missing and not topic.config.get("unclean_leader_election"):
@@ -279,7 +298,10 @@ def _missing(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Probl
 
 
 def _unwritable(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> Iterator[Problem]:
-    """Other partitions without a leader. Those whose leader has a full disk are reported with that disk."""
+    """Report partitions that are leaderless for a reason other than a power failure or damage.
+
+    Partitions whose leader has a full disk are reported by :func:`_disks` instead.
+    """
     leaderless = {
         f"{topic.name}[{each.index}]": each
         for topic in topics
@@ -313,7 +335,8 @@ def _disks(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> I
         severity: Severity = "failing" if stuck else "attention"
         cannot = f", and {_listed(stuck)} cannot be written" if stuck else ""
         if broker.storage_fault.startswith("StorageFull"):
-            # The broker tries a refused write again now and then; there may be room by now.
+            # The broker periodically retries a failed write, so space may have been freed since the fault was
+            # recorded.
             is_over = (broker.free_bytes or 0) >= ROOM_MIN_BYTES
             do = "there is room again, and the broker uses it within seconds" if is_over else _MAKE_ROOM
             yield Problem("disk", severity, f"the disk of broker {broker.id} is full{room}{cannot}", do)
@@ -332,7 +355,7 @@ def _is_low(free_bytes: int | None) -> bool:
 
 
 def certificates(cluster: ClusterDescription) -> Iterator[Problem]:
-    """Certificates in brokers' files that have expired, or will soon."""
+    """Report broker TLS certificates that have expired or will expire soon."""
     by_expiry: dict[int, list[int]] = {}
     for broker in cluster.brokers:
         if broker.certificate_expires_ms is not None:
@@ -352,8 +375,12 @@ def certificates(cluster: ClusterDescription) -> Iterator[Problem]:
 
 
 def unsaved_s(cluster: ClusterDescription) -> int | None:
-    """For how many seconds the archive lacks what was acknowledged: that would be lost if all disks were lost
-    now. It may be more unless :func:`knows_cut`. None: there is no archive."""
+    """Return how many seconds the archive lags behind the acknowledged writes, or None if there is no
+    archive.
+
+    Writes acknowledged in that period would be lost if all disks failed now. The result is only a lower bound
+    unless :func:`knows_cut` is true.
+    """
     ages = [(each.unsaved_s, each.knows_no_cut) for each in cluster.brokers if each.unsaved_s is not None]
     if knows_cut(cluster):
         return min(age_s for age_s, is_since_start in ages if not is_since_start)
@@ -361,12 +388,15 @@ def unsaved_s(cluster: ClusterDescription) -> int | None:
 
 
 def knows_cut(cluster: ClusterDescription) -> bool:
-    """Whether a broker knows when the cluster was saved. After a start of all, that takes a cut."""
+    """Return whether any broker knows when the last archive cut (cluster snapshot) was saved.
+
+    After all brokers have restarted, this is False until the next cut completes.
+    """
     return any(each.unsaved_s is not None and not each.knows_no_cut for each in cluster.brokers)
 
 
 def archive_problems(cluster: ClusterDescription) -> Iterator[Problem]:
-    """The archive does not take what it should."""
+    """Report problems with the archive: a takeover by another cluster, lag, lost objects and write errors."""
     taken_by = next((each.archive_taken_by for each in cluster.brokers if each.archive_taken_by), "")
     if taken_by:
         what = f"cluster {taken_by} has gone on from the archive, so this one takes no records any more"
@@ -397,7 +427,11 @@ def archive_problems(cluster: ClusterDescription) -> Iterator[Problem]:
 
 
 def _doubt(cluster: ClusterDescription) -> str:
-    """A start elsewhere takes silence for the end of this cluster, which hears of that from the store."""
+    """Return a clause which warns that another cluster may have taken over the archive.
+
+    A cluster that starts elsewhere assumes that this one has stopped if nothing new appears in the archive.
+    This cluster only learns of such a takeover once it can reach the object store again.
+    """
     known = [each.archive_claimed_s for each in cluster.brokers if each.archive_claimed_s is not None]
     if not known:
         return ", and another cluster may have taken it over since before this one was started"
@@ -406,7 +440,9 @@ def _doubt(cluster: ClusterDescription) -> str:
 
 
 def _archive_losses(cluster: ClusterDescription) -> Iterator[Problem]:
-    """Somebody removes what the archive needs, or nobody may remove what it does not."""
+    """Report objects that have disappeared from the archive, and obsolete objects that brokers cannot
+    delete.
+    """
     missing = sorted({what for each in cluster.brokers for what in each.archive_missing})
     if missing:
         do = "brokers write again what a disk still has; find out who removes or changes objects there"
@@ -424,7 +460,11 @@ def _archive_losses(cluster: ClusterDescription) -> Iterator[Problem]:
 
 
 def _controller(cluster: ClusterDescription) -> Iterator[Problem]:
-    """Without a leader of the metadata it has nobody to ask, which is a problem of its own."""
+    """Report a controller that has stopped polling the brokers.
+
+    Nothing is reported while the metadata has no leader: the controller cannot work then, and that problem is
+    reported separately.
+    """
     silent_s, metadata = cluster.controller_silent_s or 0, cluster.metadata
     if silent_s > CONTROLLER_SILENT_MAX_S and metadata is not None and metadata.leader is not None:
         start = shell_command("raftlog start", cluster=_named(cluster.name))
@@ -445,14 +485,17 @@ def _lost(cluster: ClusterDescription) -> Iterator[Problem]:
 
 
 def _lost_brokers(cluster: ClusterDescription) -> list[int]:
-    """Nobody misses a broker that was drained before it was stopped. Who does not see the metadata does not
-    see all replicas either."""
+    """Return the ids of the unresponsive brokers that may still hold replicas.
+
+    A broker that was drained before it stopped is not included. If the metadata group was not described, the
+    replica counts are incomplete, so all unresponsive brokers are included.
+    """
     lost = [broker for broker in cluster.brokers if broker.state == "lost"]
     return [broker.id for broker in lost if broker.replicas or cluster.metadata is None]
 
 
 def _drains(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> Iterator[Problem]:
-    """Draining brokers with replicas that no other broker can take."""
+    """Report draining brokers that hold replicas which no other broker can take."""
     draining = {broker.id for broker in cluster.brokers if broker.state == "draining"}
     staying = {broker.id for broker in cluster.brokers if broker.state == "alive"}
     stuck = {
@@ -515,10 +558,10 @@ def _lags(groups: Iterable[GroupDescription], lag_max: int, cluster: str) -> Ite
 
 
 def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Iterator[Problem]:
-    """Queues whose tasks nobody does, and those with too many gaps."""
+    """Report queues that have tasks but no workers, and queues with too many gaps between finished tasks."""
     for each in queues:
         if each.group.endswith(REVIVE_ENDING):
-            continue  # dead letters wait for people, not for workers
+            continue  # dead letters are handled by operators, so this group needs no workers
         name = f"{visible(each.topic)} of group {visible(each.group)}"
         look = shell_command("raftlog queues describe", each.topic, group=each.group, cluster=_named(cluster))
         if each.is_full:
@@ -542,7 +585,7 @@ def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Ite
 
 
 def _dead_letters(queues: Iterable[QueueDescription], cluster: str) -> Iterator[Problem]:
-    """The groups of a topic share its dead letters."""
+    """Report dead letters once per topic, because all groups of a topic share them."""
     for topic, count in {each.topic: each.dead for each in queues if each.dead}.items():
         look = shell_command("raftlog dead-letters list", topic, cluster=_named(cluster))
         yield Problem(
@@ -557,7 +600,10 @@ def _dead_letters(queues: Iterable[QueueDescription], cluster: str) -> Iterator[
 
 
 def _named(cluster: str) -> str | None:
-    """What ``--cluster`` has to be, or a command would change another cluster."""
+    """Return the value of ``--cluster`` for a suggested command, or None for the default cluster.
+
+    Without this option, the suggested command would act on the wrong cluster.
+    """
     return None if cluster == "default" else cluster
 
 
@@ -597,7 +643,10 @@ def _count(number: int, what: str) -> str:
 
 
 def _listed_partitions(names: Collection[str], cluster: ClusterDescription) -> str:
-    """Internal ones are counted apart, as in the summary, unless there are no others."""
+    """Format a list of partition names for a message.
+
+    As in the summary, internal partitions are only counted, unless all of the partitions are internal.
+    """
     internal = {f"{topic.name}[{each.index}]" for topic in cluster.internal for each in topic.partitions}
     others = [name for name in names if name not in internal]
     if 0 < len(others) < len(names):
@@ -615,26 +664,29 @@ def _listed(names: Iterable[str]) -> str:
 
 
 def check(log: Connects, lag_max: int = LAG_MAX, timeout: float = 10.0) -> Health:
-    """See :func:`raftlog.health`."""
+    """Fetch the descriptions of a cluster and evaluate its health. See :func:`raftlog.health`."""
     cluster, topics = look_at(log, timeout)
     return judge(cluster, topics, groups_of(log, cluster, timeout), lag_max, queues_of(log, cluster, timeout))
 
 
 def look_at(log: Connects, timeout: float) -> tuple[ClusterDescription, list[TopicDescription]]:
-    """Ask all brokers for the cluster and its topics; those that do not answer in time are described as lost.
+    """Query all brokers, and return descriptions of the cluster and its topics.
+
+    Brokers that do not respond in time are described as lost.
 
     Raises:
-        ConnectionLost, RequestTimeout: no broker answers.
+        ConnectionLost, RequestTimeout: No broker responds.
     """
     client = log._connected()
     return client.io.call(Admin(client.cluster).survey(timeout))
 
 
 def groups_of(log: Connects, cluster: ClusterDescription, timeout: float) -> list[GroupDescription]:
-    """Describe the consumer groups of a cluster that was just described.
+    """Describe the consumer groups of the cluster, given its current description.
 
-    Groups whose coordinators do not answer in time are left out: the coordinators' partitions then have no
-    leader, which is a problem of its own."""
+    Groups whose coordinators do not respond in time are omitted. The coordinators' partitions are then
+    leaderless, which is reported as a separate problem.
+    """
     if any(each.leader is None for topic in cluster.internal for each in topic.partitions):
         return []
     client = log._connected()
@@ -642,7 +694,7 @@ def groups_of(log: Connects, cluster: ClusterDescription, timeout: float) -> lis
 
 
 def queues_of(log: Connects, cluster: ClusterDescription, timeout: float) -> list[QueueDescription]:
-    """Describe the queues of tasks of a cluster that was just described, as far as brokers answer in time."""
+    """Describe the task queues of the cluster, omitting those whose brokers do not respond in time."""
     client = log._connected()
     return client.io.call(QueueAdmin(client.cluster).survey(cluster, timeout))
 

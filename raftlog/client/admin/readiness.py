@@ -1,8 +1,9 @@
-"""Whether the brokers of one machine can stand in for another machine that is taken away.
+"""Checks whether the brokers on this machine are ready to take over if another machine is removed.
 
-This is the question of a readiness probe beside a disruption budget, and of whoever restarts one node after
-another. It leaves out all that an eviction would not make worse: groups, queues, certificates, the archive,
-the metadata actor, and the replicas of other machines, which answer for themselves.
+A Kubernetes readiness probe needs this check when it is combined with a disruption budget, and so does a
+rolling restart. The check ignores everything that an eviction would not make worse: groups, queues,
+certificates, the archive and the metadata actor. It also ignores replicas on other machines, which run their
+own checks.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def is_of_this_machine(address: str) -> bool:
-    """Whether the host in "host:port" is an address of this machine."""
+    """Return whether the host in "host:port" is an address of this machine."""
     host = address.rpartition(":")[0].strip("[]")
     if not host:
         return False
@@ -34,17 +35,18 @@ def why_not_ready(
     topics: Sequence[TopicDescription],
     is_here: Callable[[str], bool] = is_of_this_machine,
 ) -> str:
-    """Say why others cannot rely on the brokers of this machine; empty: they can.
+    """Return the reason why the brokers on this machine are not ready, or an empty string if they are.
 
     Args:
-        cluster: what ``log.describe_cluster()`` returns.
-        topics: what ``log.describe_topic(name)`` returns for each topic.
-        is_here: (a broker's address) -> whether it is on this machine.
+        cluster: The result of ``log.describe_cluster()``.
+        topics: The result of ``log.describe_topic(name)`` for each topic.
+        is_here: Takes a broker's address and returns whether it is on this machine.
     """
     here = {broker.id: broker for broker in cluster.brokers if is_here(broker.address)}
     for broker in here.values() or cluster.brokers:
         if broker.state == "lost" and broker.replicas:
-            # A machine that is back at another address has no broker until its own has started.
+            # If this machine came back with a new address, no broker matches it until its broker has
+            # restarted. Any lost broker may then belong to this machine.
             whose = "" if here else ", and may be this machine's"
             return f"broker {broker.id} does not answer{whose}"
     for broker in here.values():

@@ -1,4 +1,4 @@
-"""What a cluster is started with, on its way from the public function to the metadata actor."""
+"""The options for starting a cluster, which :func:`raftlog.start` passes to the metadata actor."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class StartOptions(msgspec.Struct, frozen=True):
-    """The arguments of :func:`raftlog.start`, which explains them."""
+    """The arguments of :func:`raftlog.start`. See that function for their meaning."""
 
     name: str = "default"
     brokers: int | None = None
