@@ -187,7 +187,7 @@ def _count_partitions(
     internal = sum(is_meant(each) for topic in cluster.internal for each in topic.partitions)
     if 0 < internal == total:
         return _count(internal, "internal partition"), total
-    more = f" (and {_count(internal, 'internal one')})" if internal else ""
+    more = f" (and {_count(internal, 'internal partition')})" if internal else ""
     return _count(total - internal, "partition") + more, total - internal
 
 
@@ -203,7 +203,7 @@ def _several_disks(
     what = f"the disks of {_brokers(list(faulty))} {'are full' if are_full else 'cannot be written'}"
     if stuck:
         what += f", and {_count(stuck, 'partition')} cannot be written"
-    return f"{what}: {problems[0].do if are_full else 'look at these disks'}"
+    return f"{what}: {problems[0].do if are_full else 'check these disks'}"
 
 
 # -- what may be wrong ---------------------------------------------------------------------------------------
@@ -243,11 +243,11 @@ def _powerless(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Pro
         "power",
         "failing",
         f"{_listed(stuck)} cannot be written or read: {CAUSE}",
-        f"{consent(asked[0], _named(cluster))} lets "
-        f"{'it' if len(stuck) == 1 else 'them'} go on with what is left"
-        + (f"; the same for {_listed(asked[1:])}" if asked[1:] else "")
+        f"{consent(asked[0], _named(cluster))} lets {'it' if len(stuck) == 1 else 'them'} continue with "
+        "the remaining records" + (f"; do the same for {_listed(asked[1:])}" if asked[1:] else "")
         if asked
-        else "wait half a minute; then they go on with what is left, as their topics allow",
+        else "wait half a minute; the topic settings let these partitions continue with the remaining "
+        "records",
     )
 
 
@@ -271,8 +271,8 @@ def _damaged(cluster: ClusterDescription, topics: Sequence[TopicDescription]) ->
                     "damaged",
                     "failing",
                     f"{topic.name}[{each.index}] cannot be written or read, because its replica on broker "
-                    f"{broker} does not run ({fault})",
-                    "keep its data; docs/FAILURES.md says under *The only replica* how to go on",
+                    f"{broker} is not running ({fault})",
+                    "keep its data, and see *The only replica* in docs/FAILURES.md for how to recover",
                 )
 
 
@@ -292,8 +292,8 @@ def _missing(topics: Sequence[TopicDescription], cluster: str) -> Iterator[Probl
                     "attention",
                     f"{topic.name}[{each.index}] has lost the records at offset {_listed(ranges)}, and "
                     "no other replica has them",
-                    f"{skip} reads the others, and "
-                    f"{consent(topic.name, _named(cluster))} lets all consumers go on behind them",
+                    f"{skip} reads the remaining records, and {consent(topic.name, _named(cluster))} lets "
+                    "all consumers skip the lost ones",
                 )
 
 
@@ -338,16 +338,20 @@ def _disks(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> I
             # The broker periodically retries a failed write, so space may have been freed since the fault was
             # recorded.
             is_over = (broker.free_bytes or 0) >= ROOM_MIN_BYTES
-            do = "there is room again, and the broker uses it within seconds" if is_over else _MAKE_ROOM
+            do = (
+                "space is available again, and the broker will resume writing within seconds"
+                if is_over
+                else _MAKE_ROOM
+            )
             yield Problem("disk", severity, f"the disk of broker {broker.id} is full{room}{cannot}", do)
         else:
             what = f"the disk of broker {broker.id} cannot be written ({broker.storage_fault}){cannot}"
             yield Problem(
-                "disk", severity, what, f"look at the disk, and restart the node {broker.node_id[:12]}"
+                "disk", severity, what, f"check the disk, and restart the node {broker.node_id[:12]}"
             )
 
 
-_MAKE_ROOM: Final = "free some space, add a node, or delete topics that nobody needs"
+_MAKE_ROOM: Final = "free some space, add a node, or delete unused topics"
 
 
 def _is_low(free_bytes: int | None) -> bool:
@@ -366,9 +370,9 @@ def certificates(cluster: ClusterDescription) -> Iterator[Problem]:
             continue
         at = f"{datetime.fromtimestamp(expires_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
         which = f"the certificate of {_brokers(brokers)}"
-        do = "put a new one into the files that tls_cert_file and tls_key_file name; brokers read them again"
+        do = "put a new certificate and key into tls_cert_file and tls_key_file; brokers reload these files"
         if expires_ms <= now_ms:
-            what = f"{which} has expired ({at}), and clients refuse it"
+            what = f"{which} has expired ({at}), and clients reject it"
             yield Problem("certificate", "failing", what, do)
         else:
             yield Problem("certificate", "attention", f"{which} expires soon ({at})", do)
@@ -399,30 +403,40 @@ def archive_problems(cluster: ClusterDescription) -> Iterator[Problem]:
     """Report problems with the archive: a takeover by another cluster, lag, lost objects and write errors."""
     taken_by = next((each.archive_taken_by for each in cluster.brokers if each.archive_taken_by), "")
     if taken_by:
-        what = f"cluster {taken_by} has gone on from the archive, so this one takes no records any more"
+        what = f"cluster {taken_by} has taken over the archive, so this cluster no longer accepts records"
         yield Problem(
             "archive",
             "failing",
             what,
-            "`raftlog archive status` says which records only this one has, and `raftlog shutdown --force` "
-            "ends it",
+            "`raftlog archive status` lists the records that only this cluster has, and `raftlog shutdown "
+            "--force` stops it",
         )
         return
     lacking_s = unsaved_s(cluster)
     if lacking_s is not None and lacking_s > UNSAVED_MAX_S:
-        what = f"the archive lacks what was acknowledged in the last {about_span(lacking_s)}{_doubt(cluster)}"
+        what = (
+            f"the archive lacks the records acknowledged in the last {about_span(lacking_s)}{_doubt(cluster)}"
+        )
         severity: Severity = "failing" if lacking_s > UNSAVED_FAILING_S else "attention"
-        yield Problem("archive", severity, what, "it would be lost with the disks; brokers log why")
+        yield Problem(
+            "archive",
+            severity,
+            what,
+            "these records would be lost if all disks failed; see the brokers' logs for the cause",
+        )
     left_out = max((each.left_out for each in cluster.brokers), default=0)
     if left_out:
-        what = f"the archive lacks the newest records of {_count(left_out, 'partition')} without a leader, or"
+        what = f"the archive lacks the newest records of {_count(left_out, 'partition')} with no leader or"
         what += " with a damaged log"
         yield Problem("archive", "attention", what, "bring back their brokers")
     yield from _archive_losses(cluster)
     faulty = {each.id: each.archive_fault for each in cluster.brokers if each.archive_fault}
     if faulty:
         what = f"{_brokers(list(faulty))} cannot write to the archive ({next(iter(faulty.values()))})"
-        do = "older records stay on the disks meanwhile; `raftlog archive check URL` on that node says more"
+        do = (
+            "older records stay on disk in the meantime; run `raftlog archive check URL` on that node "
+            "for details"
+        )
         yield Problem("archive", "attention", what, do)
 
 
@@ -434,9 +448,9 @@ def _doubt(cluster: ClusterDescription) -> str:
     """
     known = [each.archive_claimed_s for each in cluster.brokers if each.archive_claimed_s is not None]
     if not known:
-        return ", and another cluster may have taken it over since before this one was started"
+        return ", and another cluster may have taken over the archive, possibly before this cluster started"
     since = datetime.fromtimestamp(time.time() - min(known), UTC)
-    return f", and since {since:%Y-%m-%d %H:%M:%S} UTC another cluster may have taken it over"
+    return f", and another cluster may have taken over the archive since {since:%Y-%m-%d %H:%M:%S} UTC"
 
 
 def _archive_losses(cluster: ClusterDescription) -> Iterator[Problem]:
@@ -445,17 +459,20 @@ def _archive_losses(cluster: ClusterDescription) -> Iterator[Problem]:
     """
     missing = sorted({what for each in cluster.brokers for what in each.archive_missing})
     if missing:
-        do = "brokers write again what a disk still has; find out who removes or changes objects there"
+        do = (
+            "brokers re-upload the data that is still on disk; find out what deletes or changes objects "
+            "in the archive"
+        )
         yield Problem("archive", "attention", f"the archive has lost {_listed(missing)}", do)
     rewritten = sorted({what for each in cluster.brokers for what in each.archive_rewritten})
     if rewritten:
-        what = f"the archive had lost {_listed(rewritten)}, and has it again"
-        do = "find out who removes or changes objects there, such as a life-cycle rule"
+        what = f"the archive had lost {_listed(rewritten)}, which brokers have uploaded again"
+        do = "find out what deletes or changes objects in the archive, such as a lifecycle rule"
         yield Problem("archive", "attention", what, do)
     why = next((each.archive_unremoved for each in cluster.brokers if each.archive_unremoved), "")
     if why:
-        what = f"the archive keeps what nobody needs any more ({why})"
-        do = "let the brokers delete objects there; `raftlog archive check URL` says more"
+        what = f"obsolete objects cannot be deleted from the archive ({why})"
+        do = "allow the brokers to delete objects in the archive; run `raftlog archive check URL` for details"
         yield Problem("archive", "attention", what, do)
 
 
@@ -480,7 +497,10 @@ def _controller(cluster: ClusterDescription) -> Iterator[Problem]:
 def _lost(cluster: ClusterDescription) -> Iterator[Problem]:
     lost = _lost_brokers(cluster)
     if lost:
-        do = f"check that Ray runs on {_their(lost)}; a broker that is lost for good is replaced"
+        do = (
+            f"check that Ray is running on {_their(lost)}; a permanently lost broker is replaced "
+            "automatically"
+        )
         yield Problem("lost", "attention", _silent(lost), do)
 
 
@@ -510,8 +530,7 @@ def _drains(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> 
         yield Problem(
             "drain",
             "attention",
-            f"{_brokers(sorted(stuck))} cannot be emptied, because no other broker is left to take the "
-            "replicas",
+            f"{_brokers(sorted(stuck))} cannot be drained, because no other broker can take the replicas",
             f"add a node, or cancel the drain with {undo}",
         )
 
@@ -530,8 +549,8 @@ def _behind(topics: Sequence[TopicDescription], cluster: ClusterDescription) -> 
             "behind",
             "attention",
             f"{_listed_partitions(behind, cluster)} {_are(len(behind))} under-replicated",
-            f"the replicas on {_brokers(brokers)} catch up by themselves as soon as they can; {status} says "
-            "why they lag",
+            f"the replicas on {_brokers(brokers)} will catch up automatically as soon as they can; "
+            f"{status} shows why they lag",
         )
 
 
@@ -551,8 +570,8 @@ def _lags(groups: Iterable[GroupDescription], lag_max: int, cluster: str) -> Ite
     if worst.uncommitted:
         what += f" ({worst.doubt})"
         do = (
-            "let its consumers commit what they have processed, or the next ones begin at the first record; "
-            f"see {look}"
+            "make its consumers commit their offsets, or the next consumers will start at the first "
+            f"record; see {look}"
         )
     yield Problem("lag", "attention", what, do)
 
@@ -568,8 +587,8 @@ def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Ite
             yield Problem(
                 "queue",
                 "attention",
-                f"queue {name} has so many gaps between finished tasks that new ones have to wait",
-                f"see what becomes of the oldest tasks: {look}",
+                f"queue {name} has too many gaps between finished tasks, so new tasks have to wait",
+                f"check why the oldest tasks do not finish: {look}",
             )
         elif each.waiting and not each.workers and each.idle_s >= IDLE_S_MAX:
             delete = shell_command(
@@ -579,8 +598,8 @@ def _queues(queues: Iterable[QueueDescription], cluster: str = "default") -> Ite
                 "queue",
                 "attention",
                 f"queue {name} has {_count(each.waiting, 'task')} and no workers"
-                + (", and retention spares them" if each.keeps else ""),
-                f"start workers, or {delete} if nobody needs them",
+                + (", and retention does not delete unfinished tasks" if each.keeps else ""),
+                f"start workers, or run {delete} if the tasks are not needed",
             )
 
 
@@ -592,7 +611,7 @@ def _dead_letters(queues: Iterable[QueueDescription], cluster: str) -> Iterator[
             "dead",
             "attention",
             f"queue {visible(topic)} has {_count(count, 'dead letter')}",
-            f"{look} says why; then retry or remove them",
+            f"{look} shows why they failed; then retry or remove them",
         )
 
 
@@ -611,7 +630,7 @@ def _bring_back(cluster: ClusterDescription, holders: Sequence[int]) -> str:
     known = {broker.id: broker for broker in cluster.brokers}
     away = [each for each in holders if each not in known or known[each].state == "lost"]
     if not away:
-        return "wait some seconds for an election; if there is none, look at the brokers' logs"
+        return "wait a few seconds for an election; if no leader is elected, check the brokers' logs"
     return f"bring back {_brokers(away)} (start {_their(away)}, then `raftlog start`), {_if_lost(cluster)}"
 
 
@@ -619,7 +638,7 @@ def _if_lost(cluster: ClusterDescription) -> str:
     if unsaved_s(cluster) is None or (cluster.metadata is not None and cluster.metadata.leader is not None):
         return RECOVER
     restore = shell_command("raftlog archive restore", cluster=_named(cluster.name))
-    return f"{RECOVER}; {restore} shows what the archive has"
+    return f"{RECOVER}; {restore} shows what the archive contains"
 
 
 def _silent(ids: Sequence[int]) -> str:

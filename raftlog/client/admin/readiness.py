@@ -47,7 +47,7 @@ def why_not_ready(
         if broker.state == "lost" and broker.replicas:
             # If this machine came back with a new address, no broker matches it until its broker has
             # restarted. Any lost broker may then belong to this machine.
-            whose = "" if here else ", and may be this machine's"
+            whose = "" if here else ", and may belong to this machine"
             return f"broker {broker.id} does not answer{whose}"
     for broker in here.values():
         if broker.storage_fault:

@@ -88,7 +88,7 @@ def test_certificates_that_expire_are_named_with_their_brokers() -> None:
     assert kinds(health) == ["certificate", "certificate"]
     assert health.state == "failing"
     assert str(health).startswith(
-        "the certificate of brokers 0, 1 has expired (2020-09-13 12:26 UTC), and clients refuse it: put a new"
+        "the certificate of brokers 0, 1 has expired (2020-09-13 12:26 UTC), and clients reject it: put a new"
     )
     assert "broker 2 expires soon" in str(health.problems[1])
     assert judge(cluster(b0={"certificate_expires_ms": soon + 20 * 86_400_000}), []).state == "well"
@@ -126,14 +126,14 @@ def test_internal_partitions_are_counted_apart() -> None:
     described = msgspec.structs.replace(
         cluster(b2={"state": "lost"}), internal=[topic(partition(lagging=(2,)))]
     )
-    assert "2 partitions (and 1 internal one) are under-replicated" in str(judge(described, [behind]))
+    assert "2 partitions (and 1 internal partition) are under-replicated" in str(judge(described, [behind]))
     groups = msgspec.structs.replace(behind, name="__groups")
     alone = judge(msgspec.structs.replace(cluster(), internal=[groups]), [behind])
     assert str(alone).startswith("orders[0], orders[1] (and 2 internal partitions) are under-replicated")
 
 
 def test_an_election_is_waited_for() -> None:
-    assert "wait some seconds" in str(judge(cluster(), [topic(partition(leader=None))]))
+    assert "wait a few seconds" in str(judge(cluster(), [topic(partition(leader=None))]))
 
 
 def powerless(topic_name: str, *faulty: int, **config: Any) -> TopicDescription:
@@ -147,12 +147,12 @@ def test_partitions_that_lost_power_wait_for_consent() -> None:
     assert (health.state, kinds(health)) == ("failing", ["power"])
     assert str(health) == (
         "orders[0] cannot be written or read: most of its replicas lost power together and may lack their "
-        "last records: `raftlog topics alter orders --config unclean_leader_election=true` lets it go on "
-        "with what is left"
+        "last records: `raftlog topics alter orders --config unclean_leader_election=true` lets it continue "
+        "with the remaining records"
     )
     several = str(judge(cluster(), [powerless("orders", 0, 1), powerless("payments", 1, 2)]))
     assert "alter orders" in several
-    assert several.endswith("; the same for payments")
+    assert several.endswith("; do the same for payments")
     allowed = judge(cluster(), [powerless("orders", 0, 1, unclean_leader_election=True)])
     assert "wait half a minute" in str(allowed)
     others = judge(cluster(b1={"state": "lost"}, b2={"state": "lost"}), [powerless("orders", 0)])
@@ -291,16 +291,16 @@ def test_what_a_loss_of_all_disks_would_cost() -> None:
     )  # 0 has not heard yet
     late = of_all(unsaved_s=70)
     assert (late.state, kinds(late)) == ("attention", ["archive"])
-    assert str(late).startswith("the archive lacks what was acknowledged in the last 1.2m, and another ")
+    assert str(late).startswith("the archive lacks the records acknowledged in the last 1.2m, and another ")
     assert of_all(unsaved_s=3000).state == "failing"
     assert "newest records of 2 partitions" in str(of_all(unsaved_s=5, left_out=2))
     lost = of_all(archive_missing=["orders/0, offsets 0 to 95"])
     assert str(lost).startswith("the archive has lost orders/0, offsets 0 to 95: ")
-    assert "and has it again" in str(of_all(archive_rewritten=["tails/1"]))
+    assert "which brokers have uploaded again" in str(of_all(archive_rewritten=["tails/1"]))
     assert "(AccessDenied)" in str(of_all(archive_unremoved="AccessDenied"))
     taken = of_all(unsaved_s=3000, archive_taken_by="other")
     assert (taken.state, len(taken.problems)) == ("failing", 1)
-    assert "cluster other has gone on from the archive" in str(taken)
+    assert "cluster other has taken over the archive" in str(taken)
 
 
 @pytest.mark.parametrize(("host", "is_open"), [(None, False), ("127.0.0.1", False), ("0.0.0.0", True)])
