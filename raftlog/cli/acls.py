@@ -1,4 +1,4 @@
-"""``raftlog acls``: who may do what, in sentences such as ``allow ann read topic orders``."""
+"""``raftlog acls``: manages access control rules, which are written like ``allow ann read topic orders``."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def list_acls(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """List the ACLs. After `raftlog acls`, each line makes the same one."""
+    """List the ACLs. To recreate one, pass its line as the arguments of `raftlog acls`."""
     from raftlog.security.words import describe_acl, parse_principal
 
     principal = None if user is None else parse_principal(user)
@@ -110,7 +110,11 @@ def allow_or_deny(
     cluster: ClusterOption = "default",
     yes: YesOption = False,
 ) -> None:
-    """Add what the name of the command says."""
+    """Add an ACL that allows or denies an operation to a user. A deny overrides any allow.
+
+    Reading as a member of a group needs two ACLs: `allow ann read topic orders` and `allow ann read group
+    billing`.
+    """
     from raftlog.client.admin.security import find_consequences
     from raftlog.security.acls import Permission
     from raftlog.security.words import describe_acl, parse_acls
@@ -127,7 +131,7 @@ def allow_or_deny(
 
 
 def _doubt(log: Log, found: SecurityDescription, acl: Acl) -> None:
-    """Say so if nobody of that name has a password, or there is no such topic: it may be mistyped."""
+    """Warn if the ACL names a user without a password or a topic that does not exist, which may be a typo."""
     from raftlog.security.acls import ANY_NAME, Pattern, Resource
 
     doubt_user(acl.principal, found.users)
@@ -154,7 +158,7 @@ def remove(
     cluster: ClusterOption = "default",
     yes: YesOption = False,
 ) -> None:
-    """Remove ACLs: `raftlog acls remove ann` removes all that name ann."""
+    """Remove the matching ACLs. For example, `raftlog acls remove ann` removes all ACLs of the user ann."""
     from raftlog.client.admin.security import find_consequences
     from raftlog.security.words import describe_acl, parse_selection
 
@@ -194,7 +198,9 @@ def check(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Say whether a user may do something, and which ACL decides. Ends with 1 if not."""
+    """Check whether a user may perform an operation, and show the deciding ACL. Exit with 1 if it is
+    denied.
+    """
     from raftlog.security.acls import Authorizer, Permission
     from raftlog.security.users import Client
     from raftlog.security.words import describe_acl, parse_acls

@@ -1,4 +1,4 @@
-"""Error messages for the command line. Their hints name commands and options instead of Python calls."""
+"""Adapts error messages to the command line, so that hints name commands and options, not Python calls."""
 
 from __future__ import annotations
 
@@ -31,14 +31,17 @@ _ADVICE: Final[dict[type[RaftlogError], str]] = {
     errors.CommitInDoubt: "`raftlog transactions list` shows whether it was committed",
     errors.UnknownTransactionalId: "`raftlog transactions list --all` shows those that exist",
 }
-"""Hints by error class. The hints of other classes do not mention Python."""
+"""Command-line hints by error class. Classes that are not listed keep their own hints, which do not mention
+Python.
+"""
 _WORDS: Final = (
     (re.compile(r"connects with transport='actor'"), "sets RAFTLOG_TRANSPORT=actor"),
     (
         re.compile(r"give user= and password=, or token="),
         "name the user with --user, and set RAFTLOG_PASSWORD or RAFTLOG_TOKEN",
     ),
-    (re.compile(r"\b\w+=True \((--[\w-]+)\)"), r"\1"),  # \b: a long word is tried once, not from each letter
+    # The \b stops the pattern from being retried at every letter of a long word.
+    (re.compile(r"\b\w+=True \((--[\w-]+)\)"), r"\1"),
     (re.compile(r"\bmove_archive=\S+ \((--move-archive \S+)\)"), r"\1"),
     (re.compile(r"log\.create_topic takes (\w+)="), r"`raftlog topics create` takes --\1"),
     (re.compile(r"(--\w+)_(\w+)"), r"\1-\2"),
@@ -46,7 +49,7 @@ _WORDS: Final = (
 
 
 def for_shell(error: BaseException) -> str:
-    """Return one line that says what happened and what to do."""
+    """Format an error as one line for the command line: what happened, followed by a hint on what to do."""
     if not isinstance(error, RaftlogError):
         return " ".join(f"{type(error).__name__}: {error}".split())
     text = _in_words_of_shell(error.message)
@@ -56,9 +59,10 @@ def for_shell(error: BaseException) -> str:
             "raftlog consume", error.topic, partition=error.partition, from_=error.next_offset
         )
         hint = f"{go_on} continues after them; --skip-unreadable leaves out all such batches"
-    elif "hint" not in error.details:  # a hint for this one error is also meant for shells
+    # A hint that was given for this specific error is kept; only the class's default hint is replaced.
+    elif "hint" not in error.details:
         hint = _ADVICE.get(type(error), hint)
-    elif "(--" in hint:  # it names an argument, and its option
+    elif "(--" in hint:  # The hint names both a Python argument and its command-line option.
         hint = _in_words_of_shell(hint)
     return " ".join((f"{text} ({hint})" if hint else text).split())
 

@@ -1,4 +1,6 @@
-"""``raftlog archive``: what keeps topics outside of the cluster."""
+"""``raftlog archive``: checks, inspects and restores from the archive, which stores topics outside the
+cluster.
+"""
 
 from __future__ import annotations
 
@@ -50,10 +52,10 @@ def check(
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Try whether a store can keep an archive; exit with 1 if it lacks anything.
+    """Test whether an object store can hold an archive. Exit with 1 if any step fails.
 
-    Writes one small object, reads, lists and removes it, and reads a byte of the oldest one there, with the
-    credentials that programs on this machine have.
+    The test writes one small object, reads, lists and removes it, and reads one byte of the oldest object in
+    the store. It uses the credentials that are available on this machine.
     """
     import asyncio
 
@@ -77,18 +79,21 @@ def check(
 
 @app.command("status")
 def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: JsonOption = False) -> None:
-    """Say what the sudden loss of all disks would cost now; exit with 1 if that is too much.
+    """Show how much data would be lost if all disks failed now. Exit with 1 if the archive has a problem.
 
-    If another cluster has gone on from the archive, say which records only this one has. A cluster without an
-    archive is no error: the exit code is 0, and unsaved_s in --json is null.
+    If another cluster has taken over the archive, also list the records that only this cluster has. Having no
+    archive is not an error: the exit code is 0, and unsaved_s in --json is null.
     """
     from raftlog.cli.status import archive_line
     from raftlog.client.admin.health import archive_problems, unsaved_s
 
     with connected(ctx, cluster) as log:
         described = log.describe_cluster()
-        if all(each.free_bytes is None for each in described.brokers):  # so none has told of its archive
-            log.describe_security()  # raises why: the user may not describe the cluster, or nobody answers
+        # No broker has reported its details, so the state of the archive is unknown.
+        if all(each.free_bytes is None for each in described.brokers):
+            # This call raises the reason: either the user may not describe the cluster, or no broker
+            # responds.
+            log.describe_security()
         url = next((each.archive for each in described.brokers if each.archive_taken_by), "")
         topics = [log.describe_topic(name) for name in log.topics()] if url else []
     problems, line = list(archive_problems(described)), archive_line(described)
@@ -135,7 +140,7 @@ def cuts(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """List the cuts from which a cluster can go on, with `raftlog start --cut NUMBER`."""
+    """List the archive's cuts (cluster snapshots). To restore one, use `raftlog start --cut NUMBER`."""
     import asyncio
 
     from raftlog.archive.cuts import CLEAN_STOP, TAKEOVER, read_cuts
@@ -187,10 +192,11 @@ def restore(
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Go on with what the archive has.")] = False,
 ) -> None:
-    """Go on from the archive when most disks are lost for good. What the others have is set aside.
+    """Restore a cluster from its archive after most of its disks are permanently lost. The data on the
+    remaining disks is set aside.
 
-    What is left of the cluster may still run. Then it is stopped, and keeps its settings. Otherwise `raftlog
-    start --take-over` does the same with other settings than the usual ones.
+    If part of the cluster is still running, it is stopped and its settings are kept. Otherwise the default
+    settings are used; to restore with other settings, use `raftlog start --take-over`.
     """
     import asyncio
 
@@ -222,10 +228,11 @@ def restore(
 
 
 def _find_rest(ctx: typer.Context, cluster: str) -> str:
-    """Id of a cluster that runs without a majority of its brokers; empty: none does.
+    """Return the id of the cluster if it is running without a majority of its brokers, or "" if it is not
+    running.
 
     Raises:
-        AlreadyRunning: it has a majority.
+        AlreadyRunning: The cluster is running and has a majority.
     """
     try:
         with connected(ctx, cluster, explain=False) as log:
@@ -241,12 +248,12 @@ def _find_rest(ctx: typer.Context, cluster: str) -> str:
 
 
 async def _describe(bucket: Bucket, running_id: str, number: int | None) -> list[str]:
-    """Read what there is to go on from, and say what it is.
+    """Read the archive cut (cluster snapshot) that would be restored, and return lines that describe it.
 
     Raises:
-        DataNotFound: nothing.
-        ArchiveTaken: it is not of the cluster that runs.
-        DamagedData: too much is lost.
+        DataNotFound: The archive has no cut that can be restored.
+        ArchiveTaken: The archive belongs to a different cluster than the one that is running.
+        DamagedData: Too much of the archive is lost to restore it.
     """
     from raftlog.archive.cuts import newest_readable_cut
     from raftlog.archive.ownership import taken

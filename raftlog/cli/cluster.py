@@ -1,5 +1,6 @@
-"""``raftlog start``, ``shutdown``, ``upgrade``, ``drain`` and ``rebalance``: the commands for a whole
-cluster."""
+"""Commands that act on a whole cluster: ``raftlog start``, ``shutdown``, ``upgrade``, ``drain`` and
+``rebalance``.
+"""
 
 from __future__ import annotations
 
@@ -114,8 +115,11 @@ def start(
         ),
     ] = None,
 ) -> None:
-    """Start a cluster on the Ray that runs: recover it from its data, or found it where there are none; or
-    attach to it when it is up. The answer says which it was, and where the data are."""
+    """Start a cluster on the running Ray cluster.
+
+    The cluster is recovered from its data, or bootstrapped if there is no data. If it is already running, the
+    command attaches to it. The output says which of these happened, and where the data is.
+    """
     if tls not in (None, "auto"):
         raise ConfigError(f"--tls {tls}: there is only `--tls auto`")
     settings = {
@@ -164,14 +168,16 @@ def start(
 
 
 def is_open_to_others(described: ClusterDescription) -> bool:
-    """Whether other machines may reach a port for Kafka clients."""
+    """Return whether any broker's Kafka port is bound to an address that other machines may reach."""
     hosts = {str((each.settings or {}).get("kafka_host", "localhost")) for each in described.brokers}
     return any(host not in ("localhost", "::1") and not host.startswith("127.") for host in hosts)
 
 
 def directory_of(named: Path) -> str:
-    """Return the data directory as all nodes get it. ``~`` and relative paths are expanded here,
-    ``$VARIABLES`` on each node."""
+    """Return the data directory in the form that is sent to all nodes.
+
+    ``~`` and relative paths are expanded here, whereas ``$VARIABLES`` are expanded later on each node.
+    """
     text = str(named.expanduser())
     return text if text.startswith("$") else str(Path(text).absolute())
 
@@ -181,7 +187,9 @@ def shutdown(
     cluster: ClusterOption = "default",
     force: Annotated[bool, typer.Option("--force", help="Even while clients are connected.")] = False,
 ) -> None:
-    """Stop a cluster's brokers. Its data stays, unless it is ephemeral: `raftlog start` brings it back."""
+    """Stop a cluster's brokers. Unless the cluster is ephemeral, its data is kept for the next `raftlog
+    start`.
+    """
     data_dir = session.session(ctx).shutdown(cluster, force)
     console().print(f"cluster {cluster} is stopped")
     if data_dir is not None:
@@ -189,7 +197,7 @@ def shutdown(
 
 
 def upgrade(ctx: typer.Context, cluster: ClusterOption = "default") -> None:
-    """Use what a new release brings, once every broker runs it. There is no way back."""
+    """Enable the features of a new release once every broker runs it. This cannot be undone."""
     with connected(ctx, cluster) as log:
         level = log.upgrade()
     console().print(f"cluster {cluster} runs at feature level {level}, the newest that every broker knows")
@@ -201,8 +209,9 @@ def drain(
     cluster: ClusterOption = "default",
     undo: Annotated[bool, typer.Option("--undo", help="Let them stay after all.")] = False,
 ) -> None:
-    """Move everything away from brokers that are to go: first leaders, then replicas. `raftlog status` shows
-    what they still hold."""
+    """Move all leaders, and then all replicas, off brokers that you want to remove. `raftlog status` shows
+    what they still hold.
+    """
     with connected(ctx, cluster) as log:
         log.drain(brokers, undo=undo)
         stuck = [] if undo else _stuck(log, brokers)
@@ -217,8 +226,10 @@ def drain(
 
 
 def _stuck(log: Log, draining: list[int]) -> list[Problem]:
-    """Return the reasons why draining brokers cannot be emptied. The brokers are treated as draining even if
-    they have not heard of it yet."""
+    """Return the reasons why the given brokers cannot be drained.
+
+    The brokers are treated as draining even if they do not report that state yet.
+    """
     import msgspec
 
     from raftlog.client.admin.health import judge, look_at
@@ -238,7 +249,7 @@ def rebalance(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would move.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Show what the controller will move, and have it look at once."""
+    """Show which replicas the controller will move, and make it start now."""
     moves = session.session(ctx).plan(cluster, not dry_run)
     if as_json:
         print_json(moves)

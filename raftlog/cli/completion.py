@@ -1,5 +1,7 @@
-"""Completes the names of topics, groups and users, and the words of ACLs, in a shell, after
-``raftlog --install-completion``."""
+"""Shell completion for topic, group and user names, and for ACL keywords.
+
+Users enable it with ``raftlog --install-completion``.
+"""
 
 from __future__ import annotations
 
@@ -19,43 +21,46 @@ if TYPE_CHECKING:
     from raftlog.client.log import Log
 
 _HARMLESS: Final = re.compile(r"[\w@/.][\w@/.+-]*")
-"""Names that mean nothing else to any shell. Others can be typed, in quotes: a shell may read what it is
-offered as a part of the command, and whoever names a group could write commands there."""
+"""Matches names without shell metacharacters, which are the only names offered as completions.
+
+A shell may interpret a completion as part of the command, so a crafted group name could otherwise inject
+commands. Other names can still be typed in quotes.
+"""
 PATIENCE_S: Final = 5.0
-"""After this time the shell completes nothing: its user waits."""
+"""Completion gives up after this many seconds, because the user is waiting at the prompt."""
 
 
 def complete_topic(ctx: typer.Context, incomplete: str) -> list[str]:
-    """The topics whose names begin so."""
+    """Return the topic names that start with ``incomplete``."""
     return _complete(ctx, incomplete, lambda log: log.topics())
 
 
 def complete_group(ctx: typer.Context, incomplete: str) -> list[str]:
-    """The groups whose names begin so."""
+    """Return the group names that start with ``incomplete``."""
     return _complete(ctx, incomplete, lambda log: log.groups())
 
 
 def complete_user(ctx: typer.Context, incomplete: str) -> list[str]:
-    """The users whose names begin so."""
+    """Return the user names that start with ``incomplete``."""
     return _complete(ctx, incomplete, lambda log: log.describe_security().users)
 
 
 def complete_operation(incomplete: str) -> list[str]:
-    """The operations in ACLs that begin so."""
+    """Return the ACL operations that start with ``incomplete``."""
     from raftlog.security.words import OPERATIONS
 
     return [word for word in OPERATIONS if word.startswith(incomplete)]
 
 
 def complete_resource(incomplete: str) -> list[str]:
-    """The types of resources in ACLs that begin so."""
+    """Return the ACL resource types that start with ``incomplete``."""
     from raftlog.security.words import RESOURCES
 
     return [word for word in RESOURCES if word.startswith(incomplete)]
 
 
 def complete_acl_name(ctx: typer.Context, incomplete: str) -> list[str]:
-    """The topics or groups whose names begin so, by the type of resource before them."""
+    """Complete a topic name or a group name, depending on the resource type that was typed before it."""
     kinds = {"topic": complete_topic, "group": complete_group}
     complete = kinds.get(ctx.params.get("resource") or "")
     return [] if complete is None else complete(ctx, incomplete)
@@ -66,18 +71,19 @@ def _complete(ctx: typer.Context, incomplete: str, names: Callable[[Log], list[s
     found: list[str] = []
     keep_terminal(ctx)
     with (
-        contextlib.suppress(Exception),  # whatever is wrong, nothing is shown in the line that is being typed
+        # Ignore all errors, so that no message disturbs the line being typed.
+        contextlib.suppress(Exception),
         _at_most(PATIENCE_S),
         connected(ctx, cluster, explain=False) as log,
     ):
         found = names(log)
-    sys.stdout = stdout()  # where the shell reads the names
+    sys.stdout = stdout()  # Restore the real stdout, from which the shell reads the completions.
     return [name for name in found if name.startswith(incomplete) and _HARMLESS.fullmatch(name)]
 
 
 @contextlib.contextmanager
 def _at_most(seconds: float) -> Iterator[None]:
-    """Raise TimeoutError in the block after so many seconds."""
+    """Raise TimeoutError inside the block if it runs for longer than ``seconds``."""
 
     def end(number: int, frame: object) -> NoReturn:
         raise TimeoutError

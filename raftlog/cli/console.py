@@ -1,4 +1,4 @@
-"""``raftlog console``: serves a page that shows what is in a cluster, and opens it in the browser."""
+"""``raftlog console``: serves the web console for a cluster, and opens it in the browser."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftlog.cli.session import ClusterOption, connected, say, write_out
 from raftlog.errors import ConfigError
 
 PORT: Final = 8640
-"""Where the console is, if that port is free."""
+"""The console's default port. If it is in use, a free port is chosen instead."""
 
 
 def console(
@@ -36,7 +36,8 @@ def console(
         except ConfigError:
             if port is not None:
                 raise
-            served = raftlog.console(log, 0, write=write)  # a second console
+            # The default port is in use, probably by another console.
+            served = raftlog.console(log, 0, write=write)
         with served:
             write_out(f"{served.url}\n".encode())
             say("Ctrl-C ends the console")

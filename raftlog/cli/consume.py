@@ -40,7 +40,7 @@ CHUNK_RECORDS: Final = 500
 
 
 class Where(Enum):
-    """The meaning of a :class:`Start`'s number."""
+    """The kind of start position, which determines how ``Start.number`` is interpreted."""
 
     START = "start"
     END = "end"
@@ -50,8 +50,11 @@ class Where(Enum):
 
 
 class Start(NamedTuple):
-    """Where to begin reading. The number is an offset (OFFSET), a count of records in each partition (LAST),
-    or milliseconds since 1970 (TIME)."""
+    """The position at which to start reading.
+
+    Depending on ``where``, ``number`` is an offset (OFFSET), a count of records before the end of each
+    partition (LAST), or a time in milliseconds since 1970 (TIME).
+    """
 
     where: Where
     number: int = 0
@@ -115,7 +118,9 @@ def consume(
         ),
     ] = False,
 ) -> None:
-    """Print the records of a topic up to its present end, or with --follow as they come."""
+    """Print a topic's records up to its current end. With --follow, keep printing new records as they
+    arrive.
+    """
     if sum((format_ is not None, json, raw)) > 1:
         raise typer.BadParameter("--format, --json and --raw exclude each other")
     output = Output(_formatter(format_, json, raw), count)
@@ -149,15 +154,17 @@ def consume(
 
 
 def _doubt_offset(log: Log, topic: str, offset: int) -> None:
-    """Say so if no partition has come so far: the number may be meant as a time."""
+    """Warn if the offset is beyond the end of every partition, because the user may have meant a
+    timestamp.
+    """
     end = max(each.committed for each in log.describe_topic(topic).partitions)
     if offset > end:
         say(f"warning: --from {offset} is an offset, and no partition is beyond {end}; a time is @MS or 2h")
 
 
 def _doubt_group(log: Log, group: str) -> None:
-    """Say so if a new group has nearly the name of another one."""
-    with contextlib.suppress(RaftlogError):  # reading will tell, if it matters
+    """Warn if the group does not exist yet and its name closely resembles that of an existing group."""
+    with contextlib.suppress(RaftlogError):  # If the error matters, consuming will raise it again.
         known = log.groups()
         if group not in known and (remark := did_you_mean(group, known)):
             say(f"warning: group {group!r} is created{remark}")
@@ -166,8 +173,11 @@ def _doubt_group(log: Log, group: str) -> None:
 def _consume_in_group(
     log: Log, topic: str, group: str, output: Output, follow: bool, skip_unreadable: bool
 ) -> None:
-    """Print a member's share of a topic. Records are committed after they were printed, so that none is left
-    out, whenever the command ends."""
+    """Consume as a group member, and print the records of the assigned partitions.
+
+    Records are committed only after they have been printed, so none are skipped if the command is
+    interrupted.
+    """
     chunk: list[Record] = []
     printed: dict[tuple[str, int], int] = {}
     is_cut_off = False
@@ -183,7 +193,8 @@ def _consume_in_group(
             say(f"group {group} has given partitions to another member, which may print some records again")
         printed.clear()
 
-    def give_up(_: object) -> None:  # the partitions' next member begins at the committed offsets
+    # Print and commit the buffered records first, because the next owner starts at the committed offsets.
+    def give_up(_: object) -> None:
         commit(output.print(chunk))
         chunk.clear()
 
@@ -197,11 +208,12 @@ def _consume_in_group(
             output.print_all(_past_unreadable(consumer, read, say) if skip_unreadable else read(), commit)
         except (KeyboardInterrupt, SystemExit):
             is_cut_off = bool(output.last) and not output.has_written_last
-            stdout().buffer.flush()  # if that takes too long, the process ends with nothing more committed
+            # If the flush blocks for too long, the process exits without committing anything more.
+            stdout().buffer.flush()
             commit(output.last if output.has_written_last else [])
             raise
         finally:
-            output.left = 0  # closing the consumer gives up its partitions, and prints no more
+            output.left = 0  # Closing the consumer calls ``give_up``, which must not print any more records.
 
 
 def _consumer(log: Log, topic: str, partitions: list[int]) -> Consumer:
@@ -217,10 +229,10 @@ def _formatter(text: str | None, json: bool, raw: bool) -> Formatter:
 
 
 def parse_start(text: str, now_ms: int) -> Start:
-    """Parse the value of ``--from``; ``now_ms`` is the present time, from which "30m" counts back.
+    """Parse the value of ``--from``. Relative times such as "30m" count back from ``now_ms``.
 
     Raises:
-        ConfigError: the value is invalid.
+        ConfigError: The value is invalid.
     """
     if text in ("start", "earliest", "beginning"):
         return Start(Where.START)
@@ -258,15 +270,20 @@ def seek(log: Log, consumer: Consumer, start: Start) -> None:
 
 
 def _seek_offset(log: Log, consumer: Consumer, place: TopicPartition, offset: int) -> None:
-    """Move a partition to an offset, or to its nearest record: a consumer would apply auto_offset_reset to an
-    offset out of range."""
+    """Seek a partition to ``offset``, clamped to the partition's valid range.
+
+    Without clamping, the consumer would apply ``auto_offset_reset`` to an out-of-range offset.
+    """
     partition = log.describe_topic(place.topic).partitions[place.partition]
     consumer.seek(place, max(partition.start_offset, min(offset, partition.committed)))
 
 
 def _last(log: Log, place: TopicPartition, partition: PartitionDescription, count: int) -> int:
-    """Return the offset of the last ``count`` records of a partition. Transaction markers and aborted records
-    have offsets too, so in partitions with transactions the offset is found by reading."""
+    """Return the offset at which the last ``count`` records of a partition begin.
+
+    Transaction markers and aborted records also use up offsets. In partitions that contain them, the offset
+    is found by reading the records.
+    """
     first, end = partition.start_offset, partition.committed
     back = count
     while count and partition.records != end - first:
@@ -289,10 +306,12 @@ def _follow(consumer: Consumer) -> Iterator[list[Record]]:
 
 
 def _to_end(consumer: Consumer, chunk: list[Record] | None = None) -> Iterator[list[Record]]:
-    """Yield the records up to the present end. If there is an error, first yield the records before it.
+    """Yield lists of records up to the current end. If an error occurs, yield the records read so far before
+    raising it.
 
     Args:
-        chunk: the list that is yielded each time. It holds what was read and not yet yielded.
+        chunk: The list to fill and yield, which is reused each time. Through it, the caller can see the
+            records that have been read but not yet yielded.
     """
     chunk = [] if chunk is None else chunk
     try:
@@ -312,7 +331,7 @@ def _to_end(consumer: Consumer, chunk: list[Record] | None = None) -> Iterator[l
 def _past_unreadable(
     consumer: Consumer, read: Callable[[], Iterator[list[Record]]], tell: Callable[[str], None]
 ) -> Iterator[list[Record]]:
-    """Yield what ``read`` returns. After each unreadable batch, seek past it, report it, and read on."""
+    """Yield the records from ``read``. At each unreadable batch, report it, seek past it and continue."""
     while True:
         try:
             yield from read()
@@ -329,30 +348,33 @@ class Output:
     """Prints records to stdout.
 
     Args:
-        formatter: makes the bytes of a record.
-        count: end after so many records; None: there is no limit.
+        formatter: Converts a record to the bytes to print.
+        count: The maximum number of records to print, or None for no limit.
     """
 
     def __init__(self, formatter: Formatter, count: int | None) -> None:
         self._formatter = formatter
         self.left = count
         self.last: list[Record] = []
-        """What was to be printed last."""
+        """The records of the most recent write to stdout, which may have been interrupted."""
         self._bytes = 0
         self._bytes_written: list[int] = []
 
     def print(self, records: list[Record]) -> list[Record]:
-        """Print records as far as the limit allows, and flush, so that a reader sees them at once. Returns
-        those that were printed."""
+        """Print records up to the limit, and return the ones that were printed.
+
+        The output is flushed, so that a reader sees the records immediately.
+        """
         wanted = records if self.left is None else records[: self.left]
         if wanted:
             out = stdout().buffer
             data = b"".join(map(self._formatter, wanted))
-            if stdout().isatty():  # which would obey what is in the records
+            if stdout().isatty():  # Escape control sequences in the records, which a terminal would execute.
                 data = for_terminal(data)
             self._bytes_written.clear()
             self._bytes, self.last = len(data), wanted
-            # Ctrl-C cannot come between the write and the note of it, for no Python code runs there.
+            # ``extend(map(...))`` writes the data and records the byte count without running Python code in
+            # between, so Ctrl-C cannot separate the two steps.
             self._bytes_written.extend(map(out.write, (data,)))
             out.flush()
         if self.left is not None:
@@ -361,13 +383,15 @@ class Output:
 
     @property
     def has_written_last(self) -> bool:
-        """Whether all of ``last`` was written, at least to the stream's buffer."""
+        """Whether all records in ``last`` were written, at least to the stream's buffer."""
         return self._bytes_written == [self._bytes]
 
     def print_all(
         self, chunks: Iterable[list[Record]], printed: Callable[[list[Record]], None] = lambda _: None
     ) -> None:
-        """Print chunk after chunk up to the limit; ``printed`` is called with what was printed of each."""
+        """Print chunks until the limit is reached. After each chunk, call ``printed`` with the records that
+        were printed.
+        """
         if self.left == 0:
             return
         for chunk in chunks:

@@ -1,8 +1,9 @@
-"""Rows of a table, as spreadsheets and programs save them: each becomes a JSON object by the header's names.
+"""Parses CSV input for ``raftlog produce --csv``. Each row becomes a JSON object whose keys are the column
+names.
 
-Cells stay text, so ``007`` and ``1,5`` are what the file says. Empty rows are left out, and so are lines
-above the header. A first line such as ``sep=;``, which Excel writes and reads, names the separator. What is
-ambiguous is refused.
+Cells remain strings, so ``007`` and ``1,5`` are kept exactly as written. Empty rows and lines above the
+header are skipped. A first line such as ``sep=;`` (an Excel convention) sets the separator. Ambiguous input
+is rejected.
 """
 
 from __future__ import annotations
@@ -21,21 +22,21 @@ from raftlog.errors import ConfigError
 
 SEPARATORS: Final = {"comma": ",", "semicolon": ";", "tab": "\t", "pipe": "|"}
 _LOOKED_AT: Final = 50
-"""Rows by which the separator and the header are found."""
+"""The number of leading rows that are examined to detect the separator and the header."""
 _NAMED_SEPARATOR: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 
 
 class Rows:
-    """The rows of a table.
+    """Iterates over the rows of a CSV file as records.
 
     Args:
-        lines: of the file, with their ends.
-        separator: between two cells; None: it is found.
-        key: the column whose cells are the keys.
-        time: the column whose cells are the times.
+        lines: The lines of the file, including their line endings.
+        separator: The cell separator, or None to detect it.
+        key: The name of the column that holds the record keys.
+        time: The name of the column that holds the record timestamps.
 
     Attributes:
-        above: how many lines were above the header.
+        above: The number of lines that were skipped above the header.
     """
 
     def __init__(
@@ -52,11 +53,11 @@ class Rows:
         self.above = 0
 
     def __iter__(self) -> Iterator[Line]:
-        """Yield the records.
+        """Yield one record per row.
 
         Raises:
-            BadLine: a row does not fit the header, or its time is none.
-            ConfigError: the header lacks a column.
+            BadLine: A row does not match the header, or its timestamp is invalid.
+            ConfigError: The header lacks the key column or the time column.
         """
         looked_at = list(itertools.islice(self._lines, _LOOKED_AT))
         named = _NAMED_SEPARATOR.fullmatch(looked_at[0]) if looked_at else None
@@ -108,7 +109,9 @@ def _decoded(lines: Iterable[bytes]) -> Iterator[str]:
 
 
 def _numbered(reader: Iterator[list[str]], before: int) -> Iterator[tuple[int, list[str]]]:
-    """Each row with the number of its last line, where so many lines were before the first."""
+    """Yield each row with the number of its last line. ``before`` counts the lines that preceded the reader's
+    input.
+    """
     while True:
         try:
             cells = next(reader)
@@ -124,10 +127,10 @@ def _numbered(reader: Iterator[list[str]], before: int) -> Iterator[tuple[int, l
 
 
 def _find_separator(lines: Sequence[str]) -> str:
-    """The separator by which most rows have the same number of cells, and more than one.
+    """Return the separator that splits the most rows into the same number of cells (at least two).
 
     Raises:
-        ConfigError: two do equally well.
+        ConfigError: Several separators fit equally well.
     """
     found: dict[str, tuple[int, int]] = {}
     for separator in SEPARATORS.values():
@@ -150,11 +153,13 @@ def _find_separator(lines: Sequence[str]) -> str:
 
 
 def _find_header(rows: Sequence[tuple[int, Sequence[str]]]) -> int | None:
-    """The first row that names the columns; None: there are no rows. Titles above it fill fewer cells. An
-    index that pandas has written has no name, and comes first.
+    """Return the index of the header row, or None if all rows are empty.
+
+    Title rows above the header are recognized by having fewer non-empty cells. A row whose first cell is
+    empty also counts as the header, because pandas writes its index as an unnamed first column.
 
     Raises:
-        BadLine: it may as well be a title, because the table is so narrow.
+        BadLine: The table is so narrow that the row could be either a title or the header.
     """
     filled = [sum(bool(cell.strip()) for cell in cells) for _, cells in rows]
     widest = max(filled, default=0)

@@ -1,4 +1,4 @@
-"""``raftlog dead-letters``: lists, shows, retries and removes the tasks that have failed for good."""
+"""``raftlog dead-letters``: lists, shows, retries and removes tasks that have failed permanently."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def list_letters(
     quiet: QuietOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List a queue's dead letters, the oldest first, without those that were retried or removed."""
+    """List a queue's dead letters, oldest first. Dead letters that were retried or removed are omitted."""
     with connected(ctx, cluster) as log:
         found = log.dead_letters(topic, source=source, limit=limit + 1, after=after)
     letters = found[:limit]
@@ -69,7 +69,7 @@ def show(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Show a dead letter: why it has failed, its headers and its value."""
+    """Show a dead letter's failure reason, headers and value."""
     with connected(ctx, cluster) as log:
         found = log.describe_dead_letter(topic, letter, source=source)
     if as_json:
@@ -97,7 +97,9 @@ def retry(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Put dead letters back into their queue, each once. They are new tasks, with all their attempts."""
+    """Put dead letters back into their queue, each only once. They become new tasks with a full set of
+    attempts.
+    """
     chosen = _chosen(letters, every)
     with connected(ctx, cluster) as log:
         outcomes = log.retry_dead_letters(topic, chosen, source=source)
@@ -115,8 +117,9 @@ def remove(
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Give dead letters up: they are not listed or retried any more. Their records stay in their topic until
-    its retention removes them."""
+    """Discard dead letters, so that they can no longer be listed or retried. Their records remain in the
+    dead-letter topic until retention removes them.
+    """
     chosen = _chosen(letters, every)
     if every and not yes:
         typer.confirm(f"Remove all dead letters of queue {topic}?", abort=True, err=True)
@@ -132,7 +135,7 @@ def _chosen(letters: list[str] | None, every: bool) -> Literal["all"] | list[str
 
 
 def _print_outcomes(outcomes: Sequence[LetterOutcome], summary: str | None, as_json: bool) -> None:
-    """Print a line for each letter, or with a ``summary`` one for all."""
+    """Print one line per dead letter or, if ``summary`` is given, a single line with their count."""
     done = [each for each in outcomes if each.refusal is None]
     if as_json:
         print_json(outcomes)

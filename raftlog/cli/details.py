@@ -1,4 +1,4 @@
-"""How single tasks and dead letters are printed: in a list that has pages, and each by itself."""
+"""Helpers that print tasks and dead letters, either in paginated lists or individually in full."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _PREVIEW_CHARS: Final = 60
 
 
 def preview(given: bytes | str | None) -> str:
-    """The beginning of a value or a text, for a cell."""
+    """Return the beginning of a value as a string that is short enough for a table cell."""
     text = _text(given[: 4 * _PREVIEW_CHARS + 4]) if given is not None else "-"
     return text if len(text) <= _PREVIEW_CHARS else f"{text[: _PREVIEW_CHARS - 1]}…"
 
 
 def say_more(last_id: str) -> None:
-    """Say that a list goes on."""
+    """Tell the user that the list was truncated, and how to see the rest."""
     say(f"there are more: raise --limit, or go on with --after and the last id, {last_id}")
 
 
@@ -35,7 +35,9 @@ def print_details(
     headers: Iterable[tuple[str, bytes | None]],
     value: bytes | None,
 ) -> None:
-    """Print a line for each fact that is not None, and then the record, whole."""
+    """Print one line for each item of ``facts`` that is not None, followed by the record's key, headers and
+    value.
+    """
     lines = [
         *facts.items(),
         ("key", key),

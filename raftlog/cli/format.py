@@ -1,4 +1,4 @@
-"""How ``raftlog consume`` prints a record: with a template like kcat's, as JSON, or only its value."""
+"""Output formats of ``raftlog consume``: a kcat-style template, JSON, or only the value."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 Formatter: TypeAlias = "Callable[[Record], bytes]"
 
 _NO_TIME: Final = -1
-"""The timestamp of a record whose producer gave none."""
+"""The timestamp of a record whose producer did not set one."""
 
 _FIELDS: Final[dict[str, Callable[[Any], bytes]]] = {
     "t": lambda record: record.topic.encode(),
@@ -42,11 +42,11 @@ _TOKEN: Final = re.compile(r"%(.?)|\\(x[0-9a-fA-F]{2}|.?)|([^%\\]+)", re.DOTALL)
 
 
 def template(text: str, end: str = "\\n") -> Formatter:
-    """Make the formatter for a template such as ``"%p %o %k %v"``. Each record is followed by ``end``, also a
-    template.
+    """Return a formatter for a template such as ``"%p %o %k %v"``. The template ``end`` is appended to each
+    record.
 
     Raises:
-        ConfigError: the template has an unknown or incomplete field or escape.
+        ConfigError: The template has an unknown or incomplete field or escape.
     """
     parts = _parse(text) + _parse(end)
 
@@ -57,10 +57,10 @@ def template(text: str, end: str = "\\n") -> Formatter:
 
 
 def unescape(text: str) -> bytes:
-    """Replace the backslash escapes in ``text``.
+    """Return ``text`` as bytes, with its backslash escapes decoded.
 
     Raises:
-        ConfigError: there is an unknown escape.
+        ConfigError: The text has an unknown escape.
     """
     return b"".join(part for part in _parse(text.replace("%", "%%")) if isinstance(part, bytes))
 
@@ -70,7 +70,7 @@ def _parse(text: str) -> list[bytes | Callable[[Any], bytes]]:
     for match in _TOKEN.finditer(text):
         field, escape, literal = match.groups()
         if literal is not None:
-            parts.append(os.fsencode(literal))  # also bytes that are no UTF-8
+            parts.append(os.fsencode(literal))  # ``fsencode`` preserves bytes that are not valid UTF-8.
         elif field == "%":
             parts.append(b"%")
         elif field is not None:
@@ -95,8 +95,10 @@ def _known_fields() -> str:
 
 
 def as_json(record: Record) -> bytes:
-    """Format a record as a JSON object and a newline. Bytes in UTF-8 become a string, others ``{"base64":
-    "…"}``."""
+    """Format a record as one line of JSON.
+
+    Bytes that are valid UTF-8 become a string, and other bytes become ``{"base64": "…"}``.
+    """
     return (
         msgspec.json.encode(
             {
@@ -114,7 +116,7 @@ def as_json(record: Record) -> bytes:
 
 
 def json_of(described: Any) -> Any:
-    """A description for ``--json``, with keys, values and headers as :func:`as_json` has them."""
+    """Convert a description to plain values for ``--json``. Bytes are encoded as in :func:`as_json`."""
     if isinstance(described, msgspec.Struct):
         return {name: json_of(each) for name, each in msgspec.structs.asdict(described).items()}
     if isinstance(described, list | tuple):

@@ -33,7 +33,7 @@ def list_groups(
     quiet: QuietOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List the groups: members, partitions and lag of each."""
+    """List the consumer groups with their members, partitions and lag."""
     with connected(ctx, cluster) as log:
         names = log.groups()
         if quiet:
@@ -70,7 +70,7 @@ def list_groups(
 def describe(
     ctx: typer.Context, group: GroupArgument, cluster: ClusterOption = "default", as_json: JsonOption = False
 ) -> None:
-    """Show a group's members, and how far it has come with each partition."""
+    """Show a group's members, and its committed offset and lag in each partition."""
     with connected(ctx, cluster) as log:
         described = log.describe_group(group)
     if as_json:
@@ -127,8 +127,11 @@ def _print_group(group: GroupDescription) -> None:
 
 
 def _short(member_id: str) -> str:
-    """Enough of a member id to tell the members of a group apart. It ends with a UUID, and those of classic
-    members begin with the client's name."""
+    """Shorten a member id to the first 8 characters of the UUID at its end.
+
+    The start of the id would not tell members apart, because the ids of classic members begin with the
+    client's name.
+    """
     return member_id[-36:][:8]
 
 
@@ -139,9 +142,9 @@ def delete(
     cluster: ClusterOption = "default",
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
 ) -> None:
-    """Delete a group without members, and what it has committed."""
+    """Delete a group and its committed offsets. The group must have no members."""
     with connected(ctx, cluster) as log:
-        log.describe_group(group)  # raises UnknownGroup before the user is asked
+        log.describe_group(group)  # Raise UnknownGroup before prompting the user.
         if not yes:
             typer.confirm(f"Delete group {group} and all offsets it has committed?", abort=True)
         log.delete_group(group)
@@ -179,7 +182,7 @@ def reset(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Have a group without members read a topic from elsewhere."""
+    """Change a group's committed offsets for a topic. The group must have no members."""
     target = _target(to, topic, partitions)
     if isinstance(target, int):
         typer.echo(f"to the first records from {say_time(target)} on", err=True)

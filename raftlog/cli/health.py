@@ -1,4 +1,4 @@
-"""``raftlog health``: says in one line and an exit code whether a cluster is well."""
+"""``raftlog health``: reports a cluster's health as one line and an exit code."""
 
 from __future__ import annotations
 
@@ -16,17 +16,21 @@ if TYPE_CHECKING:
 ANSWERS: Final = "all brokers to answer"
 FAILING: Final = 3
 ATTENTION: Final = 4
-"""Exit codes of ``raftlog health``."""
+"""The exit code of ``raftlog health`` when the cluster works but needs attention."""
 LOOK_TIMEOUT_S: Final = 10.0
-"""How long to wait for brokers to answer."""
+"""How long to wait for brokers to respond."""
 ELECTION_S: Final = 3.0
-"""Partitions that cannot be written for less than this are not reported, because an election takes a
-moment."""
+"""A failing check is retried for this many seconds before it is reported, because a leader election may be in
+progress.
+"""
 AGAIN_S: Final = 0.5
 
 
 def verdict(health: Health, *, in_detail: bool = False) -> list[str]:
-    """Say in one line how a cluster is; in detail: name each problem below, if there are several."""
+    """Return a coloured summary line for the cluster's health.
+
+    With ``in_detail``, add one line per problem if there are several.
+    """
     from rich.markup import escape
 
     colour = {"well": "green", "attention": "yellow", "failing": "red"}[health.state]
@@ -61,10 +65,11 @@ def health(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Say in a line whether all is well and, if not, what is wrong and what to do.
+    """Report in one line whether the cluster is healthy and, if not, what is wrong and what to do.
 
-    Ends with 0: all is well. 3: something cannot be written or changed, a certificate has expired, or the
-    archive is far behind. 4: all works, and something wants attention. 1: no cluster, or nobody answers.
+    The exit code is 0 if the cluster is healthy. It is 3 if something cannot be written or changed, a
+    certificate has expired, or the archive is far behind. It is 4 if everything works but something needs
+    attention, and 1 if there is no cluster or no broker responds.
     """
     from raftlog.client.admin.health import check
 
@@ -77,7 +82,8 @@ def health(
         with waiting_for(ANSWERS):
             found = check(log, lag_max, LOOK_TIMEOUT_S)
         until = time.monotonic() + ELECTION_S
-        while found.state == "failing" and time.monotonic() < until:  # there may be an election
+        # Retry, because a leader election may be in progress.
+        while found.state == "failing" and time.monotonic() < until:
             time.sleep(AGAIN_S)
             found = check(log, lag_max, LOOK_TIMEOUT_S)
     if as_json:
@@ -99,13 +105,15 @@ def _say_whether_ready(ctx: typer.Context, cluster: str, as_json: bool) -> None:
             with waiting_for(ANSWERS):
                 why = why_not_ready(*look_at(log, LOOK_TIMEOUT_S))
             until = time.monotonic() + ELECTION_S
-            while why and time.monotonic() < until:  # a busy follower is behind for a moment
+            while why and time.monotonic() < until:  # Retry, because a busy follower can lag briefly.
                 time.sleep(AGAIN_S)
                 why = why_not_ready(*look_at(log, LOOK_TIMEOUT_S))
     except NotRunning as error:
         if not error.details.get("is_absent"):
             raise
-        says = f"ready: {error.message}"  # KubeRay runs the job that starts it when all pods are ready
+        # A cluster that was never started counts as ready, because KubeRay runs the job that starts it only
+        # after all pods are ready.
+        says = f"ready: {error.message}"
     says = f"not ready: {why}" if why else says
     if as_json:
         print_json({"ready": not why, "says": says})

@@ -1,9 +1,11 @@
-"""Ctrl-C and SIGTERM end a command within two seconds, and it says what is lost by that.
+"""Ensures that Ctrl-C and SIGTERM end a command within two seconds, and reports what the interruption may
+have lost.
 
-Both raise an exception in the main thread, so the command closes what it has opened: it delivers, commits and
-leaves its group. That may wait for a cluster that does not answer, or for a reader that does not read, and
-the main thread may be in a library that lets no handler run. So a thread hears of the signal too, by
-``signal.set_wakeup_fd``, and ends the process if it is still there after GRACE_S.
+Both signals raise an exception in the main thread, so the command cleans up normally: it delivers records,
+commits offsets and leaves its group. That cleanup may block on an unresponsive cluster or on a full pipe, and
+the main thread may be inside a library that does not let signal handlers run. A watchdog thread therefore
+also receives the signal, through ``signal.set_wakeup_fd``, and ends the process if it is still alive after
+GRACE_S.
 """
 
 from __future__ import annotations
@@ -19,20 +21,24 @@ from typing import Final, NoReturn
 from raftlog.telemetry.visible import visible
 
 GRACE_S: Final = 1.3
-"""How long a command has to end by itself."""
+"""How many seconds a command has to exit by itself after a signal."""
 LAST_WORDS_S: Final = 0.4
-"""How long it may take after that to say what is lost."""
+"""How many seconds the watchdog thread waits, after GRACE_S, for the data-loss warnings to be printed."""
 LIMIT_S: Final = 1.9
-"""Then SIGALRM ends the process, whatever it does."""
+"""This many seconds after the signal, SIGALRM kills the process, whatever it is doing."""
 _SIGNALLED: Final = 128
-"""Shells give this exit code, plus its number, to a process that a signal has ended."""
+"""Shells report a process that was killed by a signal with this exit code plus the signal's number."""
 
 _stakes: dict[Callable[[], str], None] = {}
-"""What says what would be lost now, and has not said it yet."""
+"""The callbacks registered by :func:`at_stake` that have not been called yet. Each describes what an
+interruption would lose. The dict is used as an ordered set.
+"""
 
 
 def watch() -> None:
-    """Begin to watch for both signals. For the main thread of a process that runs one command."""
+    """Start watching for SIGINT and SIGTERM. Call this from the main thread of a process that runs one
+    command.
+    """
     heard, told = os.pipe()
     os.set_blocking(told, False)
     signal.set_wakeup_fd(told, warn_on_full_buffer=False)
@@ -41,23 +47,25 @@ def watch() -> None:
 
 
 def leave_to_command() -> None:
-    """Stop watching: the command has its own way to end."""
+    """Stop watching for signals. Commands that handle signals themselves call this."""
     if signal.getsignal(signal.SIGTERM) is terminate:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def terminate(number: int, frame: object) -> NoReturn:
-    """Handle SIGTERM as Python handles Ctrl-C."""
+    """Handle SIGTERM by raising an exception in the main thread, as Python does for Ctrl-C."""
     raise SystemExit(_SIGNALLED + number)
 
 
 @contextlib.contextmanager
 def at_stake(loss: Callable[[], str]) -> Iterator[None]:
-    """If the block is interrupted, print what is lost: once it has ended, or when its time is over.
+    """Print a warning about what may be lost if the block is interrupted by a signal.
+
+    The warning is printed when the block exits or, if the block hangs, when the grace period ends.
 
     Args:
-        loss: returns the sentence, or "" if nothing is lost. Any thread may call it.
+        loss: Returns the warning, or "" if nothing is lost. It may be called from any thread.
     """
     _stakes[loss] = None
     try:
@@ -72,10 +80,10 @@ def at_stake(loss: Callable[[], str]) -> Iterator[None]:
 def _tell(loss: Callable[[], str]) -> None:
     try:
         del _stakes[loss]
-    except KeyError:  # the other thread tells it
+    except KeyError:  # The other thread has already claimed this warning.
         return
     if text := loss():
-        with contextlib.suppress(OSError):  # not by sys.stderr, whose lock the main thread may hold
+        with contextlib.suppress(OSError):  # Bypass sys.stderr, whose lock the main thread may be holding.
             os.write(2, f"interrupted: {visible(text)}\n".encode())
 
 
@@ -83,11 +91,12 @@ def _end_late(heard: int) -> None:
     number = 0
     while number not in (signal.SIGINT, signal.SIGTERM):
         (number,) = os.read(heard, 1)
-    signal.setitimer(signal.ITIMER_REAL, LIMIT_S)  # no thread runs in the last steps of Python's exit
+    # The timer is a backstop, because no threads run during the last steps of Python's shutdown.
+    signal.setitimer(signal.ITIMER_REAL, LIMIT_S)
     time.sleep(GRACE_S)
-    try:  # stderr may be a pipe that is full
+    try:  # Print from another thread, because stderr may be a full pipe.
         telling = threading.Thread(target=lambda: [*map(_tell, list(_stakes))], daemon=True)
         telling.start()
         telling.join(LAST_WORDS_S)
-    finally:  # also where the process is ending, and can start no thread
+    finally:  # Exit even if the interpreter is shutting down and cannot start a thread.
         os._exit(_SIGNALLED + number)

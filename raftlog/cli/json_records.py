@@ -1,4 +1,4 @@
-"""Records as JSON: what ``raftlog consume --json`` writes, and what kcat, rpk and consoles write."""
+"""Parses records in the JSON formats of ``raftlog consume --json``, kcat, rpk and web consoles."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import msgspec
 from raftlog.cli.lines import LINE_MAX_BYTES, BadLine, Line, TextLines, parse_moment
 
 _NAMES: Final = {"payload": "value", "timestamp": "timestamp_ms", "ts": "timestamp_ms"}
-"""Other tools' names of what a record has."""
+"""Maps the field names that other tools use to raftlog's field names."""
 _TOLD: Final = frozenset({"topic", "offset", "tstype", "broker", "timestampType"})
-"""What was true where the record came from. It is left out."""
+"""Fields that describe where the record was originally stored. They are ignored."""
 
 
 class _Base64(msgspec.Struct, forbid_unknown_fields=True):
@@ -21,7 +21,7 @@ class _Base64(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class _Record(msgspec.Struct, forbid_unknown_fields=True):
-    """An object as ``consume --json`` writes it."""
+    """A record in the format that ``consume --json`` writes."""
 
     value: str | _Base64 | None
     key: str | _Base64 | None = None
@@ -33,11 +33,12 @@ class _Record(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def json_records(lines: Iterable[bytes]) -> Iterator[Line]:
-    """Parse records. Each is an object on one line or, as by ``rpk topic consume``, on several. Empty lines
-    are ignored.
+    """Parse one record from each JSON object. Empty lines are ignored.
+
+    An object is either on one line or, as ``rpk topic consume`` prints it, spread over several.
 
     Raises:
-        BadLine: it is no record, or has a name that is not known.
+        BadLine: An object is not a valid record, or has an unknown field.
     """
     decoder = msgspec.json.Decoder(_Record)
     for number, text in _objects(lines):
@@ -55,8 +56,11 @@ def json_records(lines: Iterable[bytes]) -> Iterator[Line]:
 
 
 def _objects(lines: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
-    """The text of each object, and the number of its first line. An object ends with the line that closes its
-    first brace: JSON has no braces at the beginning of a line that belong to a text."""
+    """Yield the first line number and the text of each JSON object.
+
+    A multi-line object ends at the first line that starts with "}". That brace cannot be part of a string,
+    because JSON strings cannot span lines.
+    """
     begun: list[bytes] = []
     first = size = 0
     for number, text in enumerate(lines, 1):
@@ -77,8 +81,10 @@ def _objects(lines: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
 
 
 def _translate(number: int, text: bytes, error: Exception) -> _Record:
-    """The same record in our own names."""
-    if text.lstrip().startswith(b"["):  # it may end on another line
+    """Parse a record that is in another tool's format, translating its field names and headers to
+    raftlog's.
+    """
+    if text.lstrip().startswith(b"["):  # Check before decoding, because the list may end on a later line.
         raise BadLine(
             f"line {number} begins a list, and each record has to be an object of its own",
             hint="convert it: jq -c '.[]' FILE",
@@ -127,8 +133,11 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
 
 
 def _headers(given: Any) -> list[tuple[str, Any]]:
-    """Pairs, from pairs (``consume --json``), objects (rpk), names and values in turn (kcat), or one
-    object."""
+    """Convert headers in any supported format to (name, value) pairs.
+
+    The formats are a list of pairs (``consume --json``), a list of objects (rpk), a flat list of alternating
+    names and values (kcat), and a single object.
+    """
     if isinstance(given, Mapping):
         return list(given.items())
     if isinstance(given, list):
@@ -153,9 +162,10 @@ class _Partition(msgspec.Struct):
 
 
 def partitions_needed(stream: BinaryIO) -> int:
-    """Count the partitions that a topic needs to take these records where they name one.
+    """Return the number of partitions that a topic needs for the partition numbers in these records.
 
-    The stream is then again where it was. What is no record ends the count, for nothing behind it is sent.
+    The stream's position is restored afterwards. The scan stops at the first invalid record, because nothing
+    after that record will be sent.
     """
     decoder = msgspec.json.Decoder(_Partition)
     needed = 0

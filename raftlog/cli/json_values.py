@@ -1,4 +1,4 @@
-"""JSON lines as the input of ``raftlog produce --jsonl``: each line is the value of a record."""
+"""Parses the input of ``raftlog produce --jsonl``, in which each line of JSON is the value of one record."""
 
 from __future__ import annotations
 
@@ -22,16 +22,18 @@ _FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 def json_values(
     lines: Iterable[bytes], key: str | None, time: str | None, warn: Callable[[str], None]
 ) -> Iterator[Line]:
-    """Check that each line is JSON, and yield it as it is written. Empty lines are ignored.
+    """Check that each line is valid JSON, and yield it unchanged as a record's value. Empty lines are
+    ignored.
 
     Args:
-        lines: the input.
-        key: the field that has the keys: a text, a number as it is written, or null for none.
-        time: the field that has the times; see :func:`parse_moment`.
-        warn: prints a line.
+        lines: The lines of the input.
+        key: The name of the field that holds the record's key. The field is a string, a number (used as
+            written), or null for a record without a key.
+        time: The name of the field that holds the timestamp, in a format that :func:`parse_moment` accepts.
+        warn: Prints a warning.
 
     Raises:
-        BadLine: a line is no JSON, or lacks such a field.
+        BadLine: A line is not valid JSON, or lacks the key field or the time field.
     """
     for number, line in enumerate(lines, 1):
         value = line.strip()
@@ -50,16 +52,16 @@ def json_values(
             fields = _FIELDS.decode(value)
             name, moment = (None if each is None else _text(fields, each) for each in (key, time))
             timestamp_ms = None if time is None else parse_moment(moment or "")
-        except ValueError as error:  # msgspec's errors too
+        except ValueError as error:  # msgspec's errors are ValueErrors too.
             raise BadLine(f"line {number}: {error}") from None
         yield Line(None if name is None else name.encode(), value, timestamp_ms=timestamp_ms)
 
 
 def _text(fields: dict[str, msgspec.Raw], name: str) -> str | None:
-    """A field as text; None for null.
+    """Return a JSON field as a string, or None if it is null.
 
     Raises:
-        ValueError: it is missing, a list or an object.
+        ValueError: The field is missing, or is a list or an object.
     """
     if name not in fields:
         raise ValueError(f"it has no field {name!r}, but {list(fields)[:10]}")
@@ -72,7 +74,9 @@ def _text(fields: dict[str, msgspec.Raw], name: str) -> str | None:
 
 
 def warn_of_json(lines: Iterable[Line], key: str | None, warn: Callable[[str], None]) -> Iterator[Line]:
-    """Yield plain lines, and warn if the first one shows that its writer has meant something else."""
+    """Yield the lines unchanged, and warn if the first one looks like JSON that the user expects to be
+    parsed.
+    """
     rest = iter(lines)
     for first in rest:
         value = (first.value or b"").strip()

@@ -1,5 +1,8 @@
-"""The input of ``raftlog produce``: lines of text, as editors and Windows save them. ``json_records`` and
-``csv_rows`` read other forms."""
+"""Reads the input of ``raftlog produce`` as lines of text, allowing for byte-order marks and Windows line
+endings.
+
+``json_records`` and ``csv_rows`` parse other input formats.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +16,16 @@ from typing import BinaryIO, Final, NamedTuple
 from raftlog.errors import InvalidRecord
 
 LINE_MAX_BYTES: Final = 256 * 1024 * 1024
-"""No record needs a longer line, even as JSON, because a batch has 32 MiB at most."""
+"""The maximum line length. A batch holds at most 32 MiB, so no record needs a longer line, even as escaped
+JSON.
+"""
 _UTF8_MARK: Final = b"\xef\xbb\xbf"
 _UTF16_MARKS: Final = (b"\xff\xfe", b"\xfe\xff")
 _SHOWN: Final = 40
 
 
 class Line(NamedTuple):
-    """The record of one line."""
+    """A record parsed from one line of input."""
 
     key: bytes | None
     value: bytes | None
@@ -30,11 +35,13 @@ class Line(NamedTuple):
 
 
 def parse_moment(text: str) -> int:
-    """The milliseconds since 1970 of a date and time (ISO 8601; UTC unless it has an offset), or of as many
-    seconds or milliseconds as there have been since 2001.
+    """Parse a timestamp, and return it in milliseconds since 1970.
+
+    The text is either an ISO 8601 date and time (UTC unless it has an offset), or a Unix time with 10 digits
+    (seconds) or 13 digits (milliseconds). Those lengths cover times from 2001 onwards.
 
     Raises:
-        ValueError: it can be read in several ways, or in none.
+        ValueError: The text is ambiguous or invalid.
     """
     text = text.strip()
     if re.fullmatch(r"\d{10}|\d{13}", text):
@@ -54,25 +61,26 @@ def parse_moment(text: str) -> int:
 
 
 class BadLine(InvalidRecord):
-    """A line that cannot be a record."""
+    """A line of input cannot be converted to a record."""
 
 
 class MissingSeparator(BadLine):
-    """A line without the separator of key and value."""
+    """A line of input lacks the separator between key and value."""
 
 
 class TextLines:
-    r"""The lines of a text, with their newlines. Each is read when the caller asks for it.
+    r"""Iterates lazily over the lines of a byte stream, including their newlines.
 
-    A byte-order mark is removed. If the first line ends with \r\n, that counts as a newline in all lines.
+    A byte-order mark is removed. If the first line ends with \r\n, that ending is converted to \n in all
+    lines.
 
     Args:
-        stream: the bytes of the text.
-        any_end: \n, \r\n and \r all end a line, and become \n. Old Macs, and some exports of spreadsheets
-            until today, end rows with \r and have \n within cells.
+        stream: The input.
+        any_end: If true, \n, \r\n and \r all end a line and are converted to \n. Old Macs, and some
+            spreadsheet exports even today, end rows with \r and use \n within cells.
 
     Attributes:
-        number: the number of the line that was read last.
+        number: The number of the line that was read most recently.
     """
 
     def __init__(self, stream: BinaryIO, *, any_end: bool = False) -> None:
@@ -84,7 +92,7 @@ class TextLines:
         """Yield the lines.
 
         Raises:
-            BadLine: the text is UTF-16, or a line is longer than LINE_MAX_BYTES.
+            BadLine: The input is UTF-16, or a line is longer than LINE_MAX_BYTES.
         """
         is_windows = False
         read = _any_end_lines if self._any_end else _lines
@@ -94,7 +102,7 @@ class TextLines:
                 _check_encoding(line)
                 line = line.removeprefix(_UTF8_MARK)
                 if not line.endswith(b"\n") and b"\r" in line.rstrip(b"\r") and b"\0" not in line:
-                    raise BadLine(  # it may as well be one record
+                    raise BadLine(  # The input is ambiguous: it could also be one record that contains \r.
                         "the lines end with a carriage return alone, and no line feed",
                         hint="convert them: tr '\\r' '\\n' < FILE",
                     )
@@ -109,16 +117,16 @@ def _lines(stream: BinaryIO) -> Iterator[bytes]:
 
 
 def _any_end_lines(stream: BinaryIO) -> Iterator[bytes]:
-    text = io.TextIOWrapper(stream, "latin-1", newline=None)  # a character for each byte
+    text = io.TextIOWrapper(stream, "latin-1", newline=None)  # Latin-1 maps each byte to one character.
     try:
         for line in iter(partial(text.readline, LINE_MAX_BYTES), ""):
             yield line.encode("latin-1")
     finally:
-        text.detach()  # otherwise it would close the stream
+        text.detach()  # Otherwise the wrapper would close the underlying stream.
 
 
 def _check_encoding(first: bytes) -> None:
-    """Refuse UTF-16, whose lines would be split in the middle of a character."""
+    """Reject UTF-16 input, whose lines would be split in the middle of a character."""
     text = first.rstrip(b"\n")
     zeros = [not any(text[start::2]) and all(text[1 - start :: 2]) for start in (0, 1)]
     if first.startswith(_UTF16_MARKS) or (len(text) >= 6 and any(zeros)):
@@ -128,11 +136,13 @@ def _check_encoding(first: bytes) -> None:
 
 
 def split_lines(lines: Iterable[bytes], separator: bytes | None) -> Iterator[Line]:
-    """Split lines into key and value at the first ``separator``. Empty lines at the end of the input are then
-    ignored.
+    """Split each line into key and value at the first ``separator``.
+
+    With a separator, empty lines at the end of the input are ignored. Without one, each whole line is a
+    value.
 
     Raises:
-        MissingSeparator: a line has no separator. Without its key, the record would go to the wrong
+        MissingSeparator: A line has no separator. Without its key, the record would go to the wrong
             partition.
     """
     empty = 0

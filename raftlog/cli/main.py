@@ -1,12 +1,12 @@
-"""The commands of ``raftlog``, and their exit codes.
+"""Registers the commands of ``raftlog``, and maps their outcomes to exit codes.
 
-- 0: the command has succeeded, or the reader of its output has closed the pipe (``raftlog consume flights |
-  head``).
-- 1: raftlog has refused the command or failed; stderr has one red line.
-- 2: the command line is wrong; stderr has a usage message.
-- 130, 143: Ctrl-C, SIGTERM; stderr says what is lost, if anything is (see ``interrupts``).
+- 0: The command succeeded, or the reader of its output closed the pipe (``raftlog consume flights | head``).
+- 1: The command failed or was rejected. One red line on stderr says why.
+- 2: The command line is invalid. A usage message is printed on stderr.
+- 130, 143: The command was stopped by Ctrl-C or SIGTERM. Any possible loss is reported on stderr (see
+  ``interrupts``).
 
-Tracebacks are for bugs, and are printed only with RAFTLOG_LOG_LEVEL=debug.
+Tracebacks indicate bugs, and are printed only with RAFTLOG_LOG_LEVEL=debug.
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ from raftlog.cli.session import abandon_stdout, log_in, print_error, stdout
 from raftlog.errors import RaftlogError
 
 INTERRUPTED = 130
-"""The exit code that shells give to a process that SIGINT has ended: 128 + 2."""
+"""The exit code that shells report for a process killed by SIGINT: 128 + 2."""
 
 
 class QuietGroup(TyperGroup):
-    """The root command, whose :meth:`invoke` runs all others."""
+    """The root command group, which reports the expected errors of all subcommands without a traceback."""
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command, and turn its exceptions into exit codes."""
@@ -66,12 +66,12 @@ class QuietGroup(TyperGroup):
             raise typer.Exit(0) from None
         except KeyboardInterrupt:
             raise typer.Exit(INTERRUPTED) from None
-        except typer.Abort as abort:  # a prompt was answered with no, or with Ctrl-C
+        except typer.Abort as abort:  # The user declined a prompt, or pressed Ctrl-C at it.
             if not isinstance(abort.__context__, KeyboardInterrupt):
                 raise
-            typer.echo(err=True)  # the shell's next line begins below the prompt
+            typer.echo(err=True)  # End the prompt's line, so that the shell continues on a new one.
             raise typer.Exit(INTERRUPTED) from None
-        except OSError as error:  # for example, a file that the user has named cannot be read
+        except OSError as error:  # For example, a file that the user specified cannot be read.
             print_error(error)
         raise typer.Exit(1)
 
@@ -115,7 +115,10 @@ app.command("shutdown")(cluster.shutdown)
 
 
 def _flow(commands: typer.Typer) -> None:
-    """Let the help of commands fill its lines. Typer keeps the line ends of docstrings."""
+    """Join the lines of each paragraph in the commands' help, so that the text wraps at the terminal's width.
+
+    Typer would otherwise keep the line breaks of the docstrings.
+    """
     for group in commands.registered_groups:
         if group.typer_instance is not None:
             _flow(group.typer_instance)
@@ -133,7 +136,7 @@ def _print_version(wanted: bool) -> None:
 
         try:
             typer.echo(f"raftlog {version('raftlog')}")
-        except PackageNotFoundError:  # raftlog runs from a checkout on PYTHONPATH
+        except PackageNotFoundError:  # raftlog is running from a checkout on PYTHONPATH.
             typer.echo("raftlog (not installed)")
         raise typer.Exit
 
@@ -170,12 +173,16 @@ def main() -> None:
         interrupts.watch()
         try:
             app()
-        finally:  # not only at exit, where ``interrupts`` can say nothing any more if this blocks
-            with contextlib.suppress(OSError, ValueError, AttributeError):  # it is broken, closed or None
+        # Flush now instead of at exit. If the flush blocks, ``interrupts`` can still print its warnings now,
+        # but not during interpreter shutdown.
+        finally:
+            # stdout may be a broken pipe, closed or None.
+            with contextlib.suppress(OSError, ValueError, AttributeError):
                 stdout().flush()
-    except KeyboardInterrupt:  # outside of the command: during imports, or at exit
+    except KeyboardInterrupt:  # Ctrl-C arrived outside the command, during imports or at exit.
         sys.exit(INTERRUPTED)
-    except Exception as error:  # a bug: print one line, unless the user wants the traceback
+    # Any other exception is a bug. Print one line, unless the user wants the traceback.
+    except Exception as error:
         if os.environ.get("RAFTLOG_LOG_LEVEL", "").lower() == "debug":
             raise
         print_error(error)

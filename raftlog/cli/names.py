@@ -1,4 +1,4 @@
-"""``--quiet`` of the commands that list something: only its names, for scripts."""
+"""The ``--quiet`` option of the list commands, which prints only names, for use in scripts."""
 
 from __future__ import annotations
 
@@ -13,5 +13,5 @@ QuietOption = Annotated[bool, typer.Option("--quiet", "-q", help="Names only, on
 
 
 def print_names(names: Iterable[str]) -> None:
-    """Print names, one a line."""
+    """Print one name per line."""
     write_out("".join(f"{name}\n" for name in names).encode())

@@ -112,11 +112,13 @@ def produce(
     ] = "lz4",
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Do not say how many were written.")] = False,
 ) -> None:
-    """Write each line of stdin as a record; return once all are acknowledged by a majority of replicas.
+    """Write each line of stdin as a record, and wait until a majority of replicas has acknowledged all of
+    them.
 
-    Lines are bytes, as a rule UTF-8; a byte-order mark at the beginning is left out. What cannot be a record
-    ends it: the error names the line, and says how many records were written before it. If stdin is a file,
-    the partitions that --json records name are checked before anything is written."""
+    Lines are treated as bytes, usually UTF-8. A leading byte-order mark is removed. An invalid line stops the
+    command, with an error that gives the line number and the number of records written before it. If stdin is
+    a file, the partition numbers in --json records are checked before anything is written.
+    """
     if key is not None and key_separator is not None:
         raise typer.BadParameter("--key and --key-separator exclude each other")
     if key_separator == "":
@@ -136,7 +138,7 @@ def produce(
     headers = tuple(map(parse_header, header or []))
     fixed_key = (
         None if key is None or csv or jsonl else os.fsencode(key)
-    )  # the bytes that the shell has passed
+    )  # ``fsencode`` recovers the exact bytes that the shell passed.
     separator = None if key_separator is None else unescape(key_separator)
     source = TextLines(sys.stdin.buffer, any_end=csv or json or jsonl)
     names_partitions = json and partition is None and not by_key
@@ -148,10 +150,10 @@ def produce(
         log.producer(compression=compression) as producer,
         at_stake(lambda: _loss(producer, count, is_amid_send)),
     ):
-        if names_partitions and sys.stdin.buffer.seekable():  # a file, and no pipe
+        if names_partitions and sys.stdin.buffer.seekable():  # A file can be read twice, but a pipe cannot.
             _check_partitions(log, topic, partitions_needed(sys.stdin.buffer))
         if sys.stdin.isatty():
-            log.describe_topic(topic)  # before anything is typed
+            log.describe_topic(topic)  # Fail on an unknown topic before the user types anything.
             if not quiet:
                 say("each line that you type becomes a record; Ctrl-D ends")
         lines: Iterable[Line]
@@ -179,17 +181,19 @@ def produce(
                 progress.is_sending = False
                 empty += line.value == b""
             if not count:
-                log.describe_topic(topic)  # a mistyped name is an error, also with nothing to write
+                log.describe_topic(topic)  # Report a mistyped topic name even if the input is empty.
             producer.flush()
         except (KeyboardInterrupt, SystemExit):
             is_amid_send, progress.is_sending = progress.is_sending, False
-            producer._wait_for_all(None)  # as long as ``interrupts`` lets it
+            # Wait without a timeout: the watchdog in ``interrupts`` ends the process if this takes too long.
+            producer._wait_for_all(None)
             raise
         except DeliveryFailed as error:
             written = count - int(error.details.get("count", 0))
             raise DeliveryFailed(error.message, hint=f"{written} of {count} were") from error
         except (InvalidRecord, RecordTooLarge, UnknownPartition) as error:
-            progress.is_sending = False  # the flush below may have to wait too
+            # Reset the flag now, because the flush in ``_written`` may block too.
+            progress.is_sending = False
             if names_partitions and isinstance(error, UnknownPartition):
                 error = UnknownPartition(error.message, hint=_more_partitions(topic, "N"))
             raise _stopped(error, source.number, _written(producer, count)) from error
@@ -203,10 +207,10 @@ def produce(
 
 
 def parse_header(text: str) -> tuple[str, bytes]:
-    """Parse ``NAME=VALUE``.
+    """Parse a header that is written as ``NAME=VALUE``.
 
     Raises:
-        ConfigError: the name or the "=" is missing.
+        ConfigError: The name or the "=" is missing.
     """
     name, equals, value = text.partition("=")
     if not equals or not name:
@@ -215,10 +219,10 @@ def parse_header(text: str) -> tuple[str, bytes]:
 
 
 def _check_partitions(log: Log, topic: str, needed: int) -> None:
-    """Refuse records that name partitions which the topic does not have, before any of them is sent.
+    """Check that the topic has at least ``needed`` partitions, before any record is sent.
 
     Raises:
-        UnknownPartition: the topic has fewer partitions than needed.
+        UnknownPartition: The topic has too few partitions.
     """
     if needed <= 1:
         return
@@ -237,7 +241,9 @@ def _more_partitions(topic: str, count: str) -> str:
 
 
 def _loss(producer: Producer, count: int, is_amid_send: bool) -> str:
-    """Say what has become of the input of an interrupted command, which has sent ``count`` records."""
+    """Describe what happened to the input of a command that was interrupted after sending ``count``
+    records.
+    """
     missing = min(producer._count_unacknowledged(), count)
     text = f"{count - missing} record{'' if count - missing == 1 else 's'} acknowledged"
     if missing:
@@ -248,14 +254,16 @@ def _loss(producer: Producer, count: int, is_amid_send: bool) -> str:
 
 
 def _stopped(error: RaftlogError, number: int, written: int) -> RaftlogError:
-    """Make the error for a line, which says how many records were written before it."""
+    """Return the error for a rejected input line, with a hint that says how many records were written before
+    it.
+    """
     message = error.message if isinstance(error, BadLine) else f"line {number}: {error.message}"
     before = f"{written} record{' was' if written == 1 else 's were'} written before it"
     return BadLine(message, hint=f"{error.hint}; {before}" if error.hint else before)
 
 
 def _written(producer: Producer, count: int) -> int:
-    """Flush, and return how many of the ``count`` sent records are acknowledged."""
+    """Flush the producer, and return how many of the ``count`` sent records were acknowledged."""
     try:
         producer.flush()
     except DeliveryFailed as error:

@@ -1,4 +1,4 @@
-"""Tells the user of ``raftlog produce`` when records are not acknowledged for some seconds."""
+"""Warns the user of ``raftlog produce`` when no record has been acknowledged for several seconds."""
 
 from __future__ import annotations
 
@@ -12,19 +12,21 @@ if TYPE_CHECKING:
     from raftlog.client.producer.delivery import Delivery
 
 PATIENCE_S: Final = 3.0
-"""After so long without an acknowledgement the user is told."""
+"""The user is warned after this many seconds without an acknowledgement."""
 _LOOK_S: Final = 0.5
 
 
 class Progress:
-    """Watches a producer from a thread, and prints a line if nothing is acknowledged for PATIENCE_S.
+    """Watches a producer from a background thread, and prints a warning if nothing is acknowledged for
+    PATIENCE_S.
 
-    The sending thread sets ``is_sending`` during each ``send``, and ``latest`` to its delivery.
+    The sending thread sets ``is_sending`` while it is inside ``send``, and stores the returned delivery in
+    ``latest``.
 
     Args:
-        say: prints a line.
-        why: returns what is wrong with the cluster; may take a while.
-        clock: returns the time in seconds.
+        say: Prints a line.
+        why: Returns a description of what is wrong with the cluster. It may be slow.
+        clock: Returns the time in seconds.
     """
 
     def __init__(
@@ -45,7 +47,9 @@ class Progress:
         self._thread = threading.Thread(target=self._run, name="raftlog-progress", daemon=True)
 
     def look(self) -> None:
-        """Check whether a record was acknowledged since the last check."""
+        """Check whether the producer has made progress, and warn once if it has been stalled for
+        PATIENCE_S.
+        """
         now, watched = self._clock(), self._watched
         if (watched is None or watched.done()) and not (self.is_sending and self.latest is watched):
             self._watched, self._since, self._told = self.latest, now, False

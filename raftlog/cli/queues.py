@@ -1,4 +1,4 @@
-"""``raftlog queues``: lists, describes, resets and deletes queues of tasks, and revives dead letters."""
+"""``raftlog queues``: lists, describes, resets and deletes task queues, and requeues dead letters."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def list_queues(
     quiet: QuietOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List the queues: how many tasks wait, run and are dead, and how many processes take them."""
+    """List the queues with their numbers of waiting, running and dead tasks, and of worker processes."""
     with connected(ctx, cluster) as log:
         queues = log.describe_queues()
     if quiet:
@@ -138,7 +138,7 @@ def reset(
     cluster: ClusterOption = "default",
     yes: YesOption = False,
 ) -> None:
-    """Let a queue without workers begin again, with the first record or with the next one."""
+    """Restart a queue from its earliest record, or skip to its end. The queue must have no workers."""
     if to not in ("earliest", "latest"):
         raise ConfigError(f"--to {to!r} is neither earliest nor latest")
     with connected(ctx, cluster) as log:
@@ -160,8 +160,10 @@ def delete(
     cluster: ClusterOption = "default",
     yes: YesOption = False,
 ) -> None:
-    """Forget a queue without workers. The topic and its records stay: whoever uses the queue again begins
-    with the first one."""
+    """Delete a queue's state. The queue must have no workers.
+
+    The topic and its records are kept. If the queue is used again, it starts from the first record.
+    """
     with connected(ctx, cluster) as log:
         described = log.describe_queue(topic, group)
         if not yes:
@@ -180,8 +182,9 @@ def revive(
     dead_letters: FromOption = None,
     cluster: ClusterOption = "default",
 ) -> None:
-    """Put a queue's dead letters back into it, each once, as `raftlog dead-letters retry --all` does. They
-    begin with their first attempt."""
+    """Put all of a queue's dead letters back into it, each only once and with a full set of attempts. This is
+    the same as `raftlog dead-letters retry --all`.
+    """
     with connected(ctx, cluster) as log:
         try:
             outcomes = log.retry_dead_letters(topic, "all", source=dead_letters)
@@ -193,8 +196,11 @@ def revive(
 
 
 def _revive_without_queues(log: Log, topic: str, source: str | None) -> int:
-    """Below feature level 6 there are no queues, but dead letters of ``log.process``. A consumer group takes
-    all of them, and its offsets go on counting after the upgrade."""
+    """Requeue dead letters on a cluster below feature level 6, and return their number.
+
+    Such a cluster has no queues, but ``log.process`` still writes dead letters. A consumer group copies all
+    of them back, and its committed offsets remain valid after the upgrade.
+    """
     from raftlog.client.processing.dead_letters import revived, topic_for
     from raftlog.record.task_records import revive_group
 
@@ -203,7 +209,7 @@ def _revive_without_queues(log: Log, topic: str, source: str | None) -> int:
 
 
 def say_refusals(outcomes: Sequence[LetterOutcome]) -> None:
-    """Say with which dead letters nothing was done, and fail if there are any."""
+    """Report the dead letters that could not be retried or removed, and exit with 1 if there are any."""
     refused = [each for each in outcomes if each.refusal is not None]
     for each in refused:
         say(f"dead letter {each.letter}: {each.refusal}")

@@ -1,4 +1,4 @@
-"""``raftlog quotas``: lists, sets and removes limits of users and clients."""
+"""``raftlog quotas``: lists, sets and removes quotas for users and client ids."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ _EachClient = Annotated[
 
 @app.command("list")
 def list_quotas(ctx: typer.Context, cluster: ClusterOption = "default", as_json: JsonOption = False) -> None:
-    """List the limits. Bytes are per second and broker."""
+    """List the quotas. Byte rates are per second and per broker."""
     from raftlog.security.quotas import LIMITS
 
     with connected(ctx, cluster) as log:
@@ -90,7 +90,9 @@ def set_quota(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Limit a user, a client id, or both: `raftlog quotas set producer_byte_rate=10MB --user ann`."""
+    """Set limits for a user, a client id, or both: `raftlog quotas set producer_byte_rate=10MB --user
+    ann`.
+    """
     values: dict[str, float | None] = {
         name: _parse_number(name, text) for name, text in parse_settings(limits).items()
     }
@@ -111,7 +113,7 @@ def remove(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Remove limits of a user, of a client id, or of both together."""
+    """Remove limits from a user, a client id, or a combination of both."""
     key = _key(user, each_user, client_id, each_client_id)
     _change(ctx, cluster, dict.fromkeys(limits) if limits else None, key, as_json)
 
@@ -137,10 +139,13 @@ def _change(
     key: _Key,
     as_json: bool,
 ) -> None:
-    """Change these limits; None: remove all."""
+    """Apply ``limits`` to the quota for ``key``, and print the result. If ``limits`` is None, remove all
+    limits.
+    """
     with connected(ctx, cluster) as log:
         if key.user and limits is not None and any(limits.values()):
-            with contextlib.suppress(PermissionDenied):  # who may set quotas need not see the users
+            # A user who may set quotas is not necessarily allowed to list users.
+            with contextlib.suppress(PermissionDenied):
                 doubt_user(f"User:{key.user}", log.describe_security().users)
         if limits is None:
             limits = dict.fromkeys(_limits_of(log.describe_security().quotas, key))

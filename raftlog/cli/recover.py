@@ -1,4 +1,6 @@
-"""``raftlog recover``: continues with the remaining data when a majority of the brokers is lost for good."""
+"""``raftlog recover``: recovers a cluster from its remaining data after a majority of brokers is permanently
+lost.
+"""
 
 from __future__ import annotations
 
@@ -53,8 +55,12 @@ def recover(
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Go on with what is left.")] = False,
 ) -> None:
-    """Go on with what is left when a majority of the brokers is lost for good. What was acknowledged only
-    there is lost. Offline: the brokers are stopped, and the directories of all that are left are named."""
+    """Recover a cluster after a majority of its brokers is permanently lost. Records that only those brokers
+    had are lost, even if they were acknowledged.
+
+    This command works offline: stop the brokers first, and specify the data directories of all surviving
+    brokers.
+    """
     import asyncio
 
     if dry_run and yes:
@@ -64,10 +70,11 @@ def recover(
 
 
 def _folders(named: list[Path]) -> list[Path]:
-    """Return the brokers' directories that the user has named. None of the same cluster may be forgotten.
+    """Return the broker directories at or below the given paths, and check that no sibling directory was
+    overlooked.
 
     Raises:
-        RecoveryRefused: a directory beside them belongs to the same cluster, and was not named.
+        RecoveryRefused: A sibling directory belongs to the same cluster but was not specified.
     """
     from raftlog.storage.identity import IDENTITY_PATH, parse_identity
 

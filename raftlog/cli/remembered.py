@@ -1,13 +1,13 @@
-"""Remembers how a command has reached a cluster. Importing Ray and asking it takes most of a second, and the
-next command does without.
+"""Caches the connection details of a cluster, so that later commands can connect without Ray.
 
-A file per cluster, for a day, in the state folder of the user who runs the commands. It is a hint: whoever
-uses it checks that the cluster still answers there, and otherwise asks Ray as before. It counts only as long
-as Ray would lead to the same cluster, that is, with the same RAY_ADDRESS and the same Ray on this machine.
+Importing and querying Ray takes most of a second. The cache has one file per cluster in the user's state
+folder, and an entry is valid for a day. An entry is only a hint: the caller checks that the cluster still
+responds at the cached addresses, and otherwise falls back to Ray. An entry is also ignored unless Ray would
+lead to the same cluster, which requires the same RAY_ADDRESS and the same Ray processes on this machine.
 
-The cluster's secret is in the file, as Ray has given it to the user. So the file is readable for that user
-alone, and it is sealed with the user's token for Ray, if there is one: who has lost the token, or got another
-one, cannot use the file either.
+The file contains the cluster's secret, which the user obtained from Ray. The file is therefore readable only
+by that user, and the secret is encrypted with the user's Ray token, if there is one. A user whose token was
+removed or replaced cannot use the file either.
 """
 
 from __future__ import annotations
@@ -41,21 +41,23 @@ _NONCE_BYTES: Final = 16
 
 class _Known(msgspec.Struct, frozen=True):
     ray: str
-    """Where it was found; see :func:`_present_ray`."""
+    """Identifies the Ray cluster through which this cluster was found; see :func:`_present_ray`."""
     name: str
     cluster_id: str
     addresses: tuple[tuple[str, int], ...]
     uses_tls: bool
     nonce: bytes
     sealed: bytes
-    """The cluster's secret; see :func:`_seal`."""
+    """The cluster's secret, encrypted by :func:`_seal`."""
     check: bytes
-    """Shows whether the token for Ray is still the same."""
+    """An HMAC of the secret, which reveals whether the user's Ray token has changed."""
 
 
 def remember(bootstrap: Bootstrap) -> None:
-    """Write down how a cluster was reached that Ray has just found. If that fails, the next command asks Ray
-    again."""
+    """Cache the connection details of a cluster that was just found through Ray.
+
+    Write errors are ignored, because the next command can query Ray again.
+    """
     ray = _present_ray()
     if ray is None:
         return
@@ -74,7 +76,8 @@ def remember(bootstrap: Bootstrap) -> None:
     try:
         file.parent.mkdir(mode=_FOLDER_MODE, parents=True, exist_ok=True)
         _drop_old(file.parent)
-        with tempfile.NamedTemporaryFile(dir=file.parent, prefix=".", delete=False) as new:  # of mode 0600
+        # The temporary file is created with mode 0600.
+        with tempfile.NamedTemporaryFile(dir=file.parent, prefix=".", delete=False) as new:
             new.write(msgspec.json.encode(known))
         Path(new.name).replace(file)
     except OSError as error:
@@ -82,8 +85,9 @@ def remember(bootstrap: Bootstrap) -> None:
 
 
 def recall(name: str) -> Bootstrap | None:
-    """How a cluster was reached the last time. None: that is not known, or Ray may lead to another one
-    now."""
+    """Return a cluster's cached connection details, or None if there are none or Ray may now lead to another
+    cluster.
+    """
     try:
         known = msgspec.json.decode(_read_own(_file_of(name)), type=_Known)
     except (OSError, msgspec.DecodeError) as error:
@@ -98,24 +102,29 @@ def recall(name: str) -> Bootstrap | None:
 
 
 def forget(name: str) -> None:
-    """Forget how a cluster was reached: it is gone from there."""
+    """Remove the cached connection details of a cluster that no longer runs there."""
     with contextlib.suppress(OSError):
         _file_of(name).unlink()
 
 
 def _file_of(name: str) -> Path:
-    """One for each machine, for homes may be shared, and for each RAY_ADDRESS."""
+    """Return the path of a cluster's cache file.
+
+    The path depends on RAY_ADDRESS and on the host name, because home directories may be shared between
+    machines.
+    """
     asked = "\n".join((socket.gethostname(), os.environ.get("RAY_ADDRESS", ""), name))
     folder = (Environment.read().state_dir or default_state_dir()) / "reached"
-    digest = hashlib.sha256(asked.encode(errors="surrogatepass"))  # a name may be any bytes
+    # The name may contain bytes that are not valid UTF-8.
+    digest = hashlib.sha256(asked.encode(errors="surrogatepass"))
     return folder / f"{digest.hexdigest()[:16]}.json"
 
 
 def _read_own(file: Path) -> bytes:
-    """Read a file that nobody else can have written or read.
+    """Read a cache file, provided that only the current user has access to it.
 
     Raises:
-        OSError: it is not there, too old, or others have access to it.
+        OSError: The file is missing, too old, or accessible to other users.
     """
     with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), "rb") as opened:
         found = os.fstat(opened.fileno())
@@ -128,26 +137,27 @@ def _read_own(file: Path) -> bytes:
 
 def _drop_old(folder: Path) -> None:
     for file in folder.iterdir():
-        with contextlib.suppress(FileNotFoundError):  # another command has just done so
+        with contextlib.suppress(FileNotFoundError):  # Another command may have just removed the file.
             if time.time() - file.stat().st_mtime >= KEPT_S:
                 file.unlink()
 
 
 def _seal(data: bytes, nonce: bytes) -> bytes:
-    """Hide the secret behind the user's token for Ray, with a pad that is used once. The same again shows
-    it."""
+    """Encrypt or decrypt ``data`` by XOR with a one-time pad derived from the user's Ray token and
+    ``nonce``.
+    """
     key = hmac.digest(_ray_token(), b"raftlog pad" + nonce, hashlib.sha256)
     pad = hashlib.shake_256(key).digest(len(data))
     return bytes(one ^ other for one, other in zip(data, pad, strict=True))
 
 
 def _check(secret: bytes, nonce: bytes) -> bytes:
-    """Make a checksum that is another one for each token and each secret."""
+    """Return an HMAC of the secret, keyed with the user's Ray token."""
     return hmac.digest(_ray_token(), b"raftlog check" + nonce + secret, hashlib.sha256)
 
 
 def _ray_token() -> bytes:
-    """The token with which this user's programs reach Ray; empty: they need none."""
+    """Return the current user's Ray authentication token, or empty bytes if there is none."""
     given = os.environ.get("RAY_AUTH_TOKEN")
     if given:
         return given.strip().encode()
@@ -158,11 +168,13 @@ def _ray_token() -> bytes:
 
 
 def _present_ray() -> str | None:
-    """What decides which Ray a command finds. None: there is none.
+    """Return a string that identifies the Ray cluster that a command would connect to, or None if there is
+    none.
 
-    That is RAY_ADDRESS. Without it, Ray looks for its processes on this machine, and into the file in which
-    the last ``ray start`` has left its address. That file adds nothing if it names the only cluster of these
-    processes, so it may as well be cleaned away with /tmp.
+    If RAY_ADDRESS holds an address, that is the result. Otherwise Ray considers its processes on this
+    machine, and the file in which the last ``ray start`` recorded its address. The file is left out of the
+    result if it names the only cluster that those processes belong to, so the result does not change when the
+    temporary directory is cleaned.
     """
     named = os.environ.get("RAY_ADDRESS")
     if named and named != "auto":

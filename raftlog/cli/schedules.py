@@ -58,8 +58,9 @@ def set_schedule(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Let the brokers put a task again and again. It replaces the schedule of this name; if that is the same,
-    nothing changes."""
+    """Make the brokers enqueue a task repeatedly. An existing schedule with this name is replaced; if it is
+    identical, nothing changes.
+    """
     if (cron is None) == (every is None):
         raise typer.BadParameter("give either --cron or --every")
     every_ms = None if every is None else parse_span(every)
@@ -94,7 +95,9 @@ def list_schedules(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """List the schedules: when each is due next, and its last task. --json also has values and headers."""
+    """List the schedules with their next due time and their last task. --json also includes values and
+    headers.
+    """
     with connected(ctx, cluster) as log:
         schedules = log.describe_schedules(topic)
     if as_json:
@@ -125,7 +128,7 @@ def list_schedules(
 def delete(
     ctx: typer.Context, topic: TopicArgument, name: NameArgument, cluster: ClusterOption = "default"
 ) -> None:
-    """End a schedule. The tasks that it has put stay."""
+    """Delete a schedule. Tasks that it has already enqueued are kept."""
     with connected(ctx, cluster) as log:
         if not log.delete_schedule(topic, name):
             raise ConfigError(

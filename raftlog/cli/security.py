@@ -1,5 +1,6 @@
-"""``raftlog security`` shows and changes the cluster's security settings, and ``raftlog ca`` prints
-certificates of its authority."""
+"""``raftlog security`` shows and changes the cluster's security settings. ``raftlog ca`` prints certificates
+from the cluster's certificate authority.
+"""
 
 from __future__ import annotations
 
@@ -58,9 +59,9 @@ def security(
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Show who may connect and how, or change it: on all brokers at once, without a restart.
+    """Show or change who may connect, and how. Changes apply to all brokers at once, without a restart.
 
-    `raftlog users`, `raftlog acls` and `raftlog quotas` say who may do what.
+    To control what users may do, use `raftlog users`, `raftlog acls` and `raftlog quotas`.
     """
     from raftlog.client.admin.security import find_consequences
     from raftlog.security.settings import SecurityConfig, changed_settings
@@ -84,7 +85,8 @@ def security(
             confirm(find_consequences(found, settings=settings), yes)
             with at_stake(lambda: IN_DOUBT):
                 settings = log.alter_security(changes)
-        elif settings.doubt is not None:  # after a change the log says it
+        # After a change, ``alter_security`` has already logged this warning.
+        elif settings.doubt is not None:
             say(f"careful: {settings.doubt}")
     if as_json:
         print_json(settings.model_dump(mode="json"))
@@ -100,10 +102,10 @@ def ca(
         typer.Option(metavar="NAME", help="Print a new key and certificate, by which this user connects."),
     ] = None,
 ) -> None:
-    """Print the certificate of the cluster's authority, which Kafka clients need for TLS.
+    """Print the cluster's CA certificate, which Kafka clients need for TLS.
 
-    `raftlog ca > ca.pem`, and then `ssl.ca.location=ca.pem`, `ssl_cafile="ca.pem"` or, in Java,
-    `ssl.truststore.type=PEM` and `ssl.truststore.location=ca.pem`.
+    Run `raftlog ca > ca.pem`, and then configure the client with `ssl.ca.location=ca.pem`,
+    `ssl_cafile="ca.pem"` or, in Java, `ssl.truststore.type=PEM` and `ssl.truststore.location=ca.pem`.
     """
     from datetime import UTC, datetime
 
@@ -126,16 +128,17 @@ def _print_settings(settings: SecurityConfig) -> None:
 
 
 def doubt_user(principal: str, users: Collection[str]) -> None:
-    """Say so if nobody of that name has a password: it may be mistyped."""
+    """Warn if the principal is not a user with a password, because the name may be a typo."""
     from raftlog.security.users import ANYONE
 
     name = principal.removeprefix("User:")
-    if principal != ANYONE and "=" not in name:  # as in a certificate
+    # A name with "=" is a certificate subject, which has no password.
+    if principal != ANYONE and "=" not in name:
         doubt_name("user", name, users)
 
 
 def doubt_name(kind: str, name: str, known: Collection[str]) -> None:
-    """Say so if there is none of that name."""
+    """Warn if ``name`` is not in ``known``, and suggest the closest match."""
     import difflib
 
     if name not in known:
@@ -144,7 +147,9 @@ def doubt_name(kind: str, name: str, known: Collection[str]) -> None:
 
 
 def confirm(consequences: Iterable[str], yes: bool) -> None:
-    """Print what a change brings about, and ask whether to go on."""
+    """Print the consequences of a change as warnings. If there are any, ask for confirmation unless ``yes``
+    is set.
+    """
     texts = list(consequences)
     for text in texts:
         coloured(f"careful: {text}", typer.colors.YELLOW)

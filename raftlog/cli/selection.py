@@ -1,6 +1,6 @@
-"""Which records ``raftlog consume`` prints: partitions, ranges of offsets, keys and searched text.
+"""Selects the records that ``raftlog consume`` prints, by partition, offset range, key and search text.
 
-The console shows a command with these options, which prints the records that it shows.
+The web console uses these options to display a command that prints the same records as the current page.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ _PLACES: Final = re.compile(r"(\d{1,9})(?::(\d{1,18})(-(\d{1,18})?)?)?", re.ASCI
 
 
 class Places(NamedTuple):
-    """A partition, or a range of its offsets."""
+    """A partition, optionally restricted to a range of offsets."""
 
     partition: int
     first: int | None = None
-    """None: where ``--from`` says."""
+    """The first offset to print, or None to start at the position given by ``--from``."""
     last: int | None = None
-    """None: there is no last one."""
+    """The last offset to print (inclusive), or None if the range is open-ended."""
 
 
 def parse_places(text: str) -> Places:
     """Parse the value of ``--partition``.
 
     Raises:
-        BadParameter: it is invalid.
+        BadParameter: The value is invalid.
     """
     found = _PLACES.fullmatch(text)
     if found is None:
@@ -53,10 +53,10 @@ def parse_places(text: str) -> Places:
 
 
 def make_filter(key: str | None, search: str | None) -> Filter:
-    """Make the filter for ``--key`` and ``--search``.
+    """Return the record filter for ``--key`` and ``--search``.
 
     Raises:
-        ConfigError: bytes are not hexadecimal.
+        ConfigError: A byte pattern is not valid hexadecimal.
     """
     return Filter(
         None if key is None else encode_pattern(key),
@@ -65,14 +65,15 @@ def make_filter(key: str | None, search: str | None) -> Filter:
 
 
 class Selection:
-    """Selects records while they are read.
+    """Filters records as they are read.
 
     Args:
-        places: the partitions, each once unless it has no offsets; empty: all.
-        wanted: which of their records.
+        places: The partitions to read, with at most one offset range each. An empty list selects all
+            partitions.
+        wanted: The filter on keys and values.
 
     Raises:
-        ConfigError: a partition is named with several ranges.
+        ConfigError: A partition is listed with several different ranges.
     """
 
     def __init__(self, places: list[Places], wanted: Filter) -> None:
@@ -82,16 +83,16 @@ class Selection:
             raise ConfigError("--partition names a partition several times with different offsets")
         self._wanted = wanted
         self._open = {each.partition for each in distinct if each.last is not None}
-        """Partitions whose last offset was not reached yet."""
+        """The partitions that have a last offset and have not reached it yet."""
         self._ends = bool(distinct) and len(self._open) == len(distinct)
 
     @property
     def firsts(self) -> dict[int, int]:
-        """Partition -> the offset where its range begins."""
+        """The first offset to read, for each partition whose range specifies one."""
         return {each.partition: each.first for each in self.places.values() if each.first is not None}
 
     def select(self, consumer: Consumer, chunks: Iterable[list[Record]]) -> Iterator[list[Record]]:
-        """Yield what is selected of each chunk, until nothing more can come."""
+        """Yield the selected records of each chunk, and stop once no further record can match."""
         if not self._wanted and not self.firsts:
             yield from chunks
             return
@@ -103,8 +104,11 @@ class Selection:
                 return
 
     def _close_passed(self, consumer: Consumer) -> None:
-        """Read no more of the partitions whose last offset was passed. It may be that of a transaction's
-        marker, and not of a record."""
+        """Stop reading the partitions whose last requested offset has been passed.
+
+        This checks the consumer's position instead of the records, because the last offset may belong to a
+        transaction marker.
+        """
         for each in consumer.assignment():
             last = self.places[each.partition].last
             if each.partition in self._open and last is not None and consumer.position(each) > last:

@@ -1,4 +1,4 @@
-"""What all commands need: the connection to the cluster, the terminal, and the line that reports an error."""
+"""Helpers that all commands share: the connection to the cluster, terminal output and error reporting."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ if TYPE_CHECKING:
     from raftlog.client.log import Log
 
 CONNECT_TIMEOUT_S = 10.0
-"""How long a command waits for a cluster to answer."""
+"""How long a command waits for a cluster to respond."""
 RECALL_TIMEOUT_S: Final = 1.0
-"""How long it waits where the cluster was the last time, before it asks Ray."""
+"""How long a command tries the cluster's cached addresses before it looks the cluster up through Ray."""
 LATE_S: Final = 2.0
-"""If a command takes longer than twice this, the cluster's health is checked."""
+"""The delay before each of the two health checks that explain why a command is slow."""
 EXPLAIN_TIMEOUT_S: Final = 3.0
-"""How long that check waits for brokers."""
+"""How long the health check that explains a slow command waits for brokers to respond."""
 PIPE_WIDTH = 200
-"""Width of tables in pipes and files, so that nothing is wrapped or cut off there."""
+"""The width of tables written to pipes and files. It is large so that nothing is wrapped or truncated."""
 CHANGING: Final = frozenset(
     {"abort", "add", "allow", "alter", "create", "delete", "delete-records", "deny", "drain", "passwd"}
     | {"remove", "reset", "restore", "retry", "revive", "set", "upgrade"}
 )
-"""The last words of the commands that change a cluster."""
+"""The names of the subcommands that modify a cluster."""
 IN_DOUBT: Final = "the cluster may do what it was asked all the same"
-"""What these say when they are interrupted."""
+"""The warning that is printed when a command that modifies the cluster is interrupted."""
 
 ClusterOption = Annotated[
     str,
@@ -52,17 +52,17 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The functions by which commands reach a cluster. Tests pass their own, as click's ``obj``.
+    """The functions through which commands reach a cluster. Tests substitute their own as click's ``obj``.
 
     Args:
-        connect: (cluster name) -> Log; raises NotRunning.
-        start: founds or recovers a cluster on the running Ray cluster.
-        shutdown: (cluster name, force) -> the directory in which the data stays; None if it is removed or
-            unknown.
-        plan: (cluster name, whether to begin at once) -> the replicas that will move.
-        origin: (cluster name) -> whether ``start`` has founded or recovered the cluster, and where its data
-            is.
-        options: (cluster name) -> what it was started with; raises NotRunning.
+        connect: Takes a cluster name and returns a Log, or raises NotRunning.
+        start: Bootstraps or recovers a cluster on the running Ray cluster.
+        shutdown: Takes a cluster name and a force flag, and stops the cluster. Returns the directory in which
+            the data remains, or None if the data was removed or the directory is unknown.
+        plan: Takes a cluster name and whether to start rebalancing now. Returns the planned replica moves.
+        origin: Takes a cluster name. Returns a description of whether ``start`` bootstrapped or recovered the
+            cluster, and of where its data is.
+        options: Takes a cluster name and returns the options that it was started with, or raises NotRunning.
     """
 
     connect: Callable[[str], Log]
@@ -74,16 +74,16 @@ class Session:
 
 
 _kept: TextIO | None = None
-"""The real stdout, after ``sys.stdout`` was replaced by stderr."""
+"""The real stdout, saved when :func:`session` redirects ``sys.stdout`` to stderr."""
 _errors: TextIO | None = None
-"""A copy of stderr for this command alone, after :func:`keep_terminal`."""
+"""A private duplicate of stderr, created by :func:`keep_terminal` before it silences the original."""
 
 
 def session(ctx: typer.Context) -> Session:
-    """Return the session of a test, or the real one.
+    """Return the session that a test has injected, or else the real session.
 
-    The real one also reserves stdout for the command (see :func:`stdout`). Otherwise a thread of Ray would
-    print there that a node has died, perhaps in the middle of a line of ``--json``.
+    The real session also reserves stdout for the command's result (see :func:`stdout`). Otherwise a Ray
+    thread could print that a node has died, perhaps in the middle of a line of ``--json`` output.
     """
     global _kept
     if isinstance(ctx.obj, Session):
@@ -96,17 +96,21 @@ def session(ctx: typer.Context) -> Session:
 
 
 def _attach() -> None:
-    """Connect to the running Ray cluster, without printing the logs of actors. Never start one: it would end
-    with this process, and so would the brokers."""
+    """Connect to the running Ray cluster, without forwarding the logs of actors.
+
+    This never starts a Ray cluster, because that cluster and its brokers would end with this process.
+    """
     from raftlog.environment import Environment
 
     servers = Environment.read().servers
     if servers:
-        # otherwise it would start or stop brokers of another cluster, on the Ray that runs here
+        # --servers refers to a remote cluster. Attaching would start or stop the brokers of a different
+        # cluster, on the local Ray.
         shown = shown_address(servers)
         raise ConfigError(f"this command works in the Ray cluster only, and not with --servers {shown}")
     _attach_quietly()
-    signal.signal(signal.SIGTERM, terminate)  # Ray's handler prints the stacks of all threads
+    # Replace Ray's SIGTERM handler, which prints the stacks of all threads.
+    signal.signal(signal.SIGTERM, terminate)
 
 
 def _attach_quietly() -> None:
@@ -117,7 +121,9 @@ def _attach_quietly() -> None:
 
 
 def _attach_late() -> None:
-    """The same from another thread than the main one, of which Ray warns: it cannot handle SIGTERM there."""
+    """Connect to Ray from a non-main thread, and silence Ray's warning that it cannot install a SIGTERM
+    handler there.
+    """
     import logging
 
     logging.getLogger("ray._private.worker").setLevel(logging.ERROR)
@@ -125,8 +131,10 @@ def _attach_late() -> None:
 
 
 def log_in(servers: str | None, user: str | None) -> None:
-    """Have this command log in as a user. Whatever connects reads it from the environment, from which the
-    password comes, too."""
+    """Export ``--servers`` and ``--user`` as environment variables.
+
+    The code that connects reads them from the environment, together with the password.
+    """
     for variable, value in (("RAFTLOG_SERVERS", servers), ("RAFTLOG_USER", user)):
         if value:
             os.environ[variable] = value
@@ -138,7 +146,8 @@ def _connect(name: str) -> Log:
 
     environment = Environment.read()
     has_secret = environment.password or environment.token
-    may_ask = sys.stdin.isatty() and "_RAFTLOG_COMPLETE" not in os.environ  # a shell completes words
+    # Never prompt during shell completion.
+    may_ask = sys.stdin.isatty() and "_RAFTLOG_COMPLETE" not in os.environ
     if environment.user and not has_secret and may_ask:
         os.environ["RAFTLOG_PASSWORD"] = typer.prompt(
             f"Password of {environment.user}", hide_input=True, err=True
@@ -161,8 +170,9 @@ def _connect(name: str) -> Log:
 
 
 def _connect_as_before(name: str) -> Log | None:
-    """Connect to where the cluster was the last time, without Ray. None: it is not known, or does not answer
-    there."""
+    """Connect to the cluster's cached addresses, without Ray. Return None if none are cached or none
+    respond.
+    """
     from raftlog.cli import remembered
     from raftlog.client.cluster import process_client
     from raftlog.client.cluster.io_thread import io_thread
@@ -176,7 +186,8 @@ def _connect_as_before(name: str) -> Log | None:
         io_thread().call(reach(bootstrap, RECALL_TIMEOUT_S))
     except RaftlogError:
         return None
-    process_client.attach = _attach_late  # all brokers may move while this command runs
+    # If all brokers move while this command runs, the client needs Ray to find them again.
+    process_client.attach = _attach_late
     return Log(bootstrap)
 
 
@@ -227,15 +238,15 @@ def _shutdown(name: str, force: bool) -> str | None:
 
 @contextlib.contextmanager
 def connected(ctx: typer.Context, cluster: str, explain: bool = True) -> Iterator[Log]:
-    """Connect to a cluster, and close the Log at the end.
+    """Connect to a cluster, yield the Log, and close it when the block exits.
 
     Args:
-        ctx: the command's context.
-        cluster: the cluster's name.
-        explain: if the command takes long and the cluster is failing, print what is wrong.
+        ctx: The command's context.
+        cluster: The cluster's name.
+        explain: Whether to print what is wrong if the command is slow and the cluster is failing.
 
     Raises:
-        NotRunning: no cluster of that name answers.
+        NotRunning: No cluster with that name responds.
     """
     log = session(ctx).connect(cluster)
     ended = threading.Event()
@@ -251,7 +262,9 @@ def connected(ctx: typer.Context, cluster: str, explain: bool = True) -> Iterato
 
 
 def _explain_late(log: Log, ended: threading.Event) -> None:
-    """If the command takes long, print once what is wrong with the cluster, if it is failing."""
+    """Print a diagnosis if the command is still running after two health checks that both found the cluster
+    failing.
+    """
     from raftlog.client.admin.health import check
 
     for _ in range(2):
@@ -260,7 +273,7 @@ def _explain_late(log: Log, ended: threading.Event) -> None:
         try:
             found = check(log, timeout=EXPLAIN_TIMEOUT_S)
         except RaftlogError:
-            return  # the command reports it itself
+            return  # The command will report the error itself.
         if found.state != "failing":
             return
     if not ended.is_set():
@@ -268,7 +281,9 @@ def _explain_late(log: Log, ended: threading.Event) -> None:
 
 
 def waiting_for(what: str) -> AbstractContextManager[None]:
-    """If the block takes longer than three seconds, say on stderr that it waits for this."""
+    """Return a context manager that prints "waiting for <what>" on stderr if its block takes over three
+    seconds.
+    """
     from raftlog.actors import waiting
 
     waiting.tell = say
@@ -287,13 +302,15 @@ def explain(log: Log) -> str:
 
 
 def say(text: str) -> None:
-    """Print a line on stderr, for people; the command's result goes to stdout."""
+    """Print a line for the user on stderr. Stdout is reserved for the command's result."""
     typer.echo(visible(text, lines=True), err=True)
 
 
 def keep_terminal(ctx: typer.Context) -> None:
-    """Reserve the terminal for this command. Ray's libraries write log lines to stderr, and the stacks of all
-    threads when they are stopped, which would disturb what is drawn there.
+    """Redirect stderr to /dev/null, keeping a private duplicate for this command's errors.
+
+    Ray's libraries write log lines to stderr, and dump the stacks of all threads when they are stopped. That
+    output would corrupt what the command draws on the terminal.
     """
     global _errors
     if isinstance(ctx.obj, Session) or _errors is not None:
@@ -311,17 +328,20 @@ def stdout() -> TextIO:
 
 
 def console(*, stderr: bool = False) -> Console:
-    """Make a console on stdout or stderr. If that is not a terminal, it is so wide that nothing is cut
-    off."""
+    """Return a rich console for stdout or stderr. If the stream is not a terminal, lines are never
+    truncated.
+    """
     from rich.console import Console
     from rich.segment import Segment
 
     class Quiet(Console):
         def on_broken_pipe(self) -> None:
-            raise BrokenPipeError  # QuietGroup handles it; rich would exit with 1
+            raise BrokenPipeError  # QuietGroup handles this error, whereas rich would exit with 1.
 
         def render(self, renderable: Any, options: Any = None) -> Iterator[Segment]:
-            """What a terminal would obey comes from rich alone, and never from a name."""
+            """Escape control characters in the text, so that only rich itself sends control sequences to the
+            terminal.
+            """
             for text, style, control in super().render(renderable, options):
                 yield Segment(text if control else visible(text, lines=True), style, control)
 
@@ -343,15 +363,18 @@ def print_json(value: Any) -> None:
 
 
 def for_terminal(data: bytes) -> bytes:
-    """The bytes as text that a terminal does not obey. Those that are no UTF-8 become ``\\xff``."""
+    """Escape control characters, so that a terminal displays them instead of executing them.
+
+    Bytes that are not valid UTF-8 are written like ``\\xff``.
+    """
     return visible(data.decode(errors="backslashreplace"), lines=True).encode()
 
 
 def write_out(data: bytes) -> None:
-    """Write bytes to stdout and flush. A terminal gets them as text that it does not obey.
+    """Write bytes to stdout and flush. If stdout is a terminal, control characters are escaped.
 
     Raises:
-        BrokenPipeError: the reader has closed the pipe.
+        BrokenPipeError: The reader has closed the pipe.
     """
     stdout().buffer.write(for_terminal(data) if stdout().isatty() else data)
     stdout().buffer.flush()
@@ -365,12 +388,14 @@ def print_error(error: BaseException) -> None:
 
 
 def coloured(text: str, colour: str, file: TextIO | None = None) -> None:
-    """Print a line on stderr: in colour on a terminal, unless the user wants none (https://no-color.org)."""
+    """Print a line on stderr, in colour if that is a terminal and NO_COLOR is not set
+    (https://no-color.org).
+    """
     typer.secho(text, file=file, fg=None if os.environ.get("NO_COLOR") else colour, err=True)
 
 
 def abandon_stdout() -> None:
-    """Drop what is still buffered after a broken pipe, so that Python's flush at exit does not fail."""
+    """Redirect stdout to /dev/null after a broken pipe, so that Python's flush at exit does not fail."""
     with contextlib.suppress(io.UnsupportedOperation, OSError, ValueError):
         null = os.open(os.devnull, os.O_WRONLY)
         os.dup2(null, stdout().fileno())
@@ -378,13 +403,16 @@ def abandon_stdout() -> None:
 
 
 def reader_gone() -> bool:
-    """Whether stdout is a pipe that nobody reads any more. ``consume --follow`` would not notice while it has
-    nothing to write."""
+    """Return whether stdout is a pipe whose reader has closed it.
+
+    Without this check, ``consume --follow`` would not notice until it had something to write.
+    """
     import select
 
     try:
         poll = select.poll()
         poll.register(stdout().fileno(), 0)
-    except (io.UnsupportedOperation, OSError, ValueError):  # no file descriptor: a test's buffer
+    # stdout has no file descriptor, as when a test captures it.
+    except (io.UnsupportedOperation, OSError, ValueError):
         return False
     return any(event & select.POLLERR for _, event in poll.poll(0))

@@ -1,4 +1,4 @@
-"""Options that take a span of time: ``90s``, ``2h``, or a number of seconds."""
+"""Command-line options that take a duration, such as ``90s``, ``2h`` or a number of seconds."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from raftlog.units import say_span, seconds_of
 
 
 def span_parser(least_s: float = 0.0) -> Callable[[Any], float]:
-    """Make Typer's ``parser=`` for a parameter whose value is seconds, at least ``least_s``."""
+    """Return a Typer ``parser=`` that converts a duration to seconds, and rejects values below
+    ``least_s``.
+    """
 
     def span(given: Any) -> float:
         try:
@@ -27,6 +29,6 @@ def span_parser(least_s: float = 0.0) -> Callable[[Any], float]:
 
 
 def span_option(*names: str, help: str, least_s: float = 0.0, **options: Any) -> Any:
-    """An option for ``Annotated[float, …]``, whose value is seconds."""
+    """Return a Typer option, for use in ``Annotated[float, …]``, that parses a duration into seconds."""
     text = f"{help} As 90s, 30m or 2h; a bare number is seconds."
     return typer.Option(*names, metavar="TIME", parser=span_parser(least_s), help=text, **options)

@@ -1,7 +1,7 @@
 """``raftlog status``: shows the health of a cluster, its brokers and its partitions.
 
-With ``--watch`` it does so repeatedly, and adds rates and elections since the time before. On a terminal it
-redraws the tables in place; elsewhere it prints them one after another.
+With ``--watch`` the command refreshes periodically, and adds the rates and the elections since the previous
+refresh. On a terminal it redraws the tables in place; otherwise it prints them one after another.
 """
 
 from __future__ import annotations
@@ -68,8 +68,9 @@ def status(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Say whether all is well and, if not, what to do; then show brokers, each partition's leader, term
-    and commit position, and how far and why replicas are behind."""
+    """Show the cluster's health, with advice on any problems. Then list the brokers, each partition's leader,
+    term and commit position, and how far and why replicas are lagging.
+    """
     if seconds is not None and not watch:
         raise typer.BadParameter("only --watch takes a TIME")
     with connected(ctx, cluster, explain=False) as log:
@@ -103,18 +104,19 @@ def status(
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """A cluster at one moment.
+    """A snapshot of a cluster's status.
 
     Args:
-        at: the time in seconds, by the watcher's clock.
-        cluster: the cluster and its brokers.
-        topics: the topics and their partitions.
-        trouble: why no broker answers. The rest is then from the last successful look.
-        brokers: broker id -> rates since the look before, for brokers that have answered both times. None:
-            this is the first look.
-        partitions: (topic, partition) -> records per second.
-        groups: the consumer groups.
-        queues: the queues of tasks.
+        at: When the snapshot was taken, in seconds on the watcher's clock.
+        cluster: The cluster and its brokers.
+        topics: The topics and their partitions.
+        trouble: The error message if no broker responded. In that case, the other fields come from the last
+            successful snapshot.
+        brokers: The rates since the previous snapshot, by broker id, for the brokers that responded both
+            times. The first snapshot has None here.
+        partitions: Records per second, by (topic, partition).
+        groups: The consumer groups.
+        queues: The task queues.
     """
 
     at: float
@@ -128,13 +130,13 @@ class Look:
 
     @property
     def health(self) -> Health:
-        """Whether the cluster is well."""
+        """The cluster's health, as judged from this snapshot."""
         from raftlog.client.admin.health import judge
 
         return judge(self.cluster, self.topics, self.groups, queues=self.queues)
 
     def since(self, before: Look) -> Look:
-        """Return this look with the rates since ``before``."""
+        """Return a copy of this snapshot that includes the rates since the snapshot ``before``."""
         from raftlog.client.admin.rates import broker_rates, partition_rates
 
         seconds = max(self.at - before.at, 1e-3)
@@ -143,7 +145,7 @@ class Look:
         return Look(self.at, self.cluster, self.topics, "", rates, records, self.groups, self.queues)
 
     def as_json(self) -> dict[str, Any]:
-        """Return the value that ``--json`` prints. The first look has no rates."""
+        """Return the value that ``--json`` prints. The first snapshot has no rates."""
         health = self.health
         found: dict[str, Any] = {"cluster": self.cluster, "topics": self.topics}
         if not self.trouble:
@@ -176,7 +178,9 @@ class Look:
 
 
 def archive_line(cluster: ClusterDescription) -> str | None:
-    """What the loss of all disks would cost now; None: there is no archive."""
+    """Return a line that says how much data would be lost if all disks failed now, or None if there is no
+    archive.
+    """
     from raftlog.client.admin.health import knows_cut, unsaved_s
 
     lacking_s = unsaved_s(cluster)
@@ -187,14 +191,15 @@ def archive_line(cluster: ClusterDescription) -> str | None:
 
 
 class Watcher:
-    """Looks at a cluster repeatedly.
+    """Polls a cluster's status.
 
     Args:
-        look: describes the cluster and its topics; raises RaftlogError if no broker answers.
-        sleep: waits until the next look.
-        clock: returns the time in seconds.
-        groups: (cluster description) -> its consumer groups.
-        queues: (cluster description) -> its queues of tasks.
+        look: Returns descriptions of the cluster and its topics, or raises RaftlogError if no broker
+            responds.
+        sleep: Waits until the next poll.
+        clock: Returns the time in seconds.
+        groups: Returns the consumer groups of the described cluster.
+        queues: Returns the task queues of the described cluster.
     """
 
     def __init__(
@@ -216,11 +221,11 @@ class Watcher:
         return Look(at, cluster, topics, groups=self._groups(cluster), queues=self._queues(cluster))
 
     def looks(self, *, forever: bool) -> Iterator[Look]:
-        """Yield one look, or with ``forever`` one after another, each with the rates since the last
-        successful one.
+        """Yield a status snapshot. With ``forever``, keep yielding snapshots, each with the rates since the
+        last successful one.
 
         Raises:
-            RaftlogError: no broker answers the first one.
+            RaftlogError: No broker responded to the first poll.
         """
         before = self._see()
         yield before
@@ -254,7 +259,7 @@ def _watch(out: Console, watcher: Watcher) -> None:
 
 
 def brokers_table(described: ClusterDescription, rates: dict[int, Rates] | None = None) -> Table:
-    """Make the table of brokers, with their rates if these are known."""
+    """Build the table of brokers, including their rates if ``rates`` is given."""
     names = ["broker", "state", "address", "node", "pid", "replicas held", "leads"]
     has_kafka = any(broker.kafka for broker in described.brokers)
     if has_kafka:
@@ -292,8 +297,11 @@ def _cells(rates: Rates) -> list[str]:
 def partitions_table(
     topics: list[TopicDescription], records: dict[tuple[str, int], float] | None = None
 ) -> Table:
-    """Make the table of partitions: leader, term, replicas, offsets, records per second if known, and the
-    replicas that are behind. If a topic is compacted, also how much was written since."""
+    """Build the table of partitions, with the leader, term, replicas, offsets and lagging replicas of each.
+
+    If ``records`` is given, the table includes records per second. If any topic is compacted, it also shows
+    how much was written since the last compaction.
+    """
     from raftlog.kafka_settings import is_compacted
 
     names = ["topic", "partition", "leader", "term", "replicas", "start", "committed", "end", "behind"]
@@ -326,8 +334,11 @@ def partitions_table(
 
 
 def replicas_table(topics: list[TopicDescription], cluster: ClusterDescription | None = None) -> Table | None:
-    """Make the table of the replicas that neither lead nor are in sync, also of the cluster's own partitions;
-    None: there are none. Replicas of which the same is said share a row."""
+    """Build the table of followers that are not in sync, or return None if there are none.
+
+    If ``cluster`` is given, its internal partitions are included. Replicas with the same broker, state, lag
+    and reason share a row.
+    """
     from rich.markup import escape
 
     every = [*topics, *(cluster.internal if cluster else ())]
@@ -360,13 +371,13 @@ def _how_far(replica: ReplicaDescription) -> str:
 
 
 def _dirty(partition: PartitionDescription) -> str:
-    """Which part of a compacted partition was written since it was last compacted."""
+    """Format the share of a compacted partition that was written since its last compaction."""
     size = partition.clean_bytes + partition.dirty_bytes
     return f"{partition.dirty_bytes / max(size, 1):.0%} of {about_size(size)}"
 
 
 def is_under_replicated(partition: PartitionDescription) -> bool:
-    """Whether a replica is behind, or there is no leader that could know it."""
+    """Return whether a replica is lagging, or the partition has no leader that could report lag."""
     return partition.leader is None or bool(partition.lagging)
 
 
@@ -377,7 +388,7 @@ def _summary(seen: Look) -> str:
     behind = sum(map(is_under_replicated, partitions))
     states = [broker.state for broker in seen.cluster.brokers]
     counts = f"{len(states) - states.count('lost')} of {len(states)} brokers alive"
-    if "draining" in states:  # they serve until they are empty
+    if "draining" in states:  # Draining brokers count as alive, because they serve until they are empty.
         counts += f" ({states.count('draining')} draining)"
     counts += f", {len(partitions)} partitions"
     if seen.brokers is not None:

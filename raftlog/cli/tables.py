@@ -1,8 +1,12 @@
-"""Tables without borders, like ``kubectl``'s, in which every number is whole.
+"""Borderless tables in the style of ``kubectl``, which fit the terminal without ever truncating a number.
 
-Pipes and files get every column. If a table is wider than the terminal, empty columns go first, and long
-headers take several lines. Then columns go that can be spared, and the last line says which. Then names
-become shorter. If the rest is still too wide, each row takes several lines.
+Pipes and files get every column. If a table is wider than the terminal, these steps are applied in order
+until it fits:
+
+1. Drop empty columns, and wrap long headers.
+2. Drop optional columns, and list them in a last line.
+3. Shorten names.
+4. Spread each row over several lines.
 """
 
 from __future__ import annotations
@@ -20,35 +24,39 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 _GAP: Final = 2
-"""Spaces between two columns."""
+"""The number of spaces between two columns."""
 _INDENT: Final = 4
-"""Spaces before the further lines of a row."""
+"""The indentation of a row's continuation lines."""
 _NAME: Final = 24
-"""Names keep so many characters while there are columns that can be spared."""
+"""Names are not shortened below this width as long as an optional column can be dropped instead."""
 _NAME_MIN: Final = 8
 
 
 @runtime_checkable
 class Flexible(Protocol):
-    """A cell that becomes shorter in a way of its own. It has no markup."""
+    """A table cell that knows how to shorten its own text. The text has no markup."""
 
     def within(self, width: int) -> str:
-        """Its text in so many characters, or in as few as it can."""
+        """Return the cell's text, shortened to fit ``width`` or, if that is impossible, as far as it
+        can be.
+        """
 
 
 Cell: TypeAlias = str | Flexible
 
 
 def width_of(text: str) -> int:
-    """How many places a text takes on a terminal."""
+    """Return the number of terminal columns that ``text`` occupies."""
     from rich.cells import cell_len
 
     return cell_len(text)
 
 
 def shortened(text: str, width: int) -> str:
-    """Put an ellipsis in the middle of a text that takes more than ``width`` places on a terminal: names that
-    belong together often begin alike."""
+    """Shorten ``text`` to ``width`` terminal columns by replacing its middle with an ellipsis.
+
+    The end is kept because related names often share a prefix.
+    """
     if width_of(text) <= width:
         return text
     head, tail = "", ""
@@ -60,13 +68,13 @@ def shortened(text: str, width: int) -> str:
 
 
 class Table:
-    """Rows of cells under a header.
+    """A table that adapts to the width of the terminal when rich prints it.
 
     Args:
-        columns: the headers.
-        right: columns to align right.
-        names: columns whose texts may be shortened, first the one to begin with.
-        spare: columns that may be left out, first the one that is missed least.
+        columns: The column headers.
+        right: The columns to align to the right.
+        names: The columns whose text may be shortened, in the order in which they are shortened.
+        spare: The columns that may be dropped, least important first.
     """
 
     def __init__(
@@ -83,7 +91,7 @@ class Table:
         self._rows: list[tuple[Cell, ...]] = []
 
     def add_row(self, *cells: Cell) -> None:
-        """Add a row. Its texts may have rich's markup, if the table is printed with that."""
+        """Add a row. Its cells may contain rich markup if the table is printed with markup enabled."""
         ensure(len(cells) == len(self._headers), cells)
         self._rows.append(cells)
 
@@ -119,7 +127,7 @@ class Table:
             for each in in_order:
                 each.width = max(each.width - max(_total(columns) - width, 0), each.least(name_max))
         for line in _printed(_folded(columns, width)):
-            if line.cell_len > width:  # a single cell, which is then wrapped
+            if line.cell_len > width:  # The line holds a single cell that is too wide, so wrap it.
                 line.no_wrap, line.overflow = False, "fold"
             yield line
         if left_out:
@@ -130,7 +138,7 @@ class Table:
 
 
 class _Column:
-    """A column, and the width that it gets."""
+    """A table column and the width that is allotted to it."""
 
     def __init__(self, header: str, cells: Sequence[Text | Flexible], is_right: bool, is_name: bool) -> None:
         self.header = header
@@ -141,14 +149,16 @@ class _Column:
         self.width = max(len(header), self.longest)
 
     def least(self, name_max: int | None) -> int:
-        """How narrow it can be if names have up to ``name_max`` characters; None: all that they have."""
+        """Return the column's minimum width if names are shortened to ``name_max``, or kept whole if that is
+        None.
+        """
         words = max(map(len, _words(self.header)))
         if name_max is None or not self._is_name:
             return min(max(words, self.longest), self.width)
         return min(max([words, *(_length(each, name_max) for each in self._cells)]), self.width)
 
     def lines_of_header(self) -> list[Text]:
-        """The header, in as many lines as it needs."""
+        """Return the header, wrapped to the column's width."""
         from rich.text import Text
 
         lines = [""]
@@ -160,7 +170,7 @@ class _Column:
         return [self._aligned(Text(each.rstrip(), style="bold")) for each in lines]
 
     def cell(self, row: int) -> Text:
-        """The cell, in the column's width."""
+        """Return the cell in ``row``, shortened or padded to the column's width."""
         from rich.text import Text
 
         found = self._cells[row]
@@ -172,7 +182,7 @@ class _Column:
 
     @property
     def rows(self) -> int:
-        """How many rows it has."""
+        """The number of rows in the column."""
         return len(self._cells)
 
     def _aligned(self, text: Text) -> Text:
@@ -185,25 +195,29 @@ class _Column:
 
 
 def _length(cell: Text | Flexible, most: int | None = None) -> int:
-    """How many places a cell takes on a terminal, if it is given ``most``; None: as many as it likes."""
+    """Return a cell's width in terminal columns when it is shortened to ``most``, or its full width if that
+    is None.
+    """
     if isinstance(cell, Flexible):
         return width_of(cell.within(sys.maxsize if most is None else most))
     return cell.cell_len if most is None else min(cell.cell_len, most)
 
 
 def _words(header: str) -> list[str]:
-    """The pieces of a header that may be on lines of their own."""
+    """Split a header at the spaces and hyphens where it may be wrapped."""
     return re.findall(r"[^ -]+[ -]?", header) or [""]
 
 
 def _total(columns: Sequence[_Column], name_max: int | None = None) -> int:
-    """The width of a table; with ``name_max`` the least that it can have."""
+    """Return the table's current width or, with ``name_max``, its minimum width with names shortened to that
+    length.
+    """
     widths = (each.width if name_max is None else each.least(name_max) for each in columns)
     return sum(widths) + _GAP * (len(columns) - 1)
 
 
 def _folded(columns: Sequence[_Column], width: int) -> list[list[_Column]]:
-    """Distribute the columns over the lines of a row."""
+    """Split the columns into groups that each fit on one line of the given width."""
     lines: list[list[_Column]] = [[]]
     for each in columns:
         indent = _INDENT if len(lines) > 1 else 0
@@ -214,7 +228,9 @@ def _folded(columns: Sequence[_Column], width: int) -> list[list[_Column]]:
 
 
 def _printed(lines: Sequence[Sequence[_Column]]) -> Iterator[Text]:
-    """The header and each row, with the columns on these lines."""
+    """Yield the lines of the header and of every row. ``lines`` lists the columns that go on each line of a
+    row.
+    """
     for number, columns in enumerate(lines):
         headers = [each.lines_of_header() for each in columns]
         for at in range(max(map(len, headers), default=0)):

@@ -1,4 +1,4 @@
-"""``raftlog tasks``: lists, shows, retries and removes single tasks of a queue."""
+"""``raftlog tasks``: lists, shows, retries and removes individual tasks of a queue."""
 
 from __future__ import annotations
 
@@ -37,8 +37,9 @@ def list_tasks(
     quiet: QuietOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List the tasks that have not ended, by partition and the oldest first. `raftlog dead-letters` has those
-    that have failed for good."""
+    """List unfinished tasks by partition, oldest first. For tasks that have failed permanently, use `raftlog
+    dead-letters`.
+    """
     with connected(ctx, cluster) as log:
         found = log.tasks(topic, group, state=cast("Unfinished | None", state), limit=limit + 1, after=after)
     tasks = found[:limit]
@@ -71,7 +72,7 @@ def show(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Show a task: its state, its progress, its result or why it has failed, its headers and its value."""
+    """Show a task's state, progress, result or failure reason, headers and value."""
     with connected(ctx, cluster) as log:
         task = log.describe_task(topic, task_id, group, source=source)
     if as_json:
@@ -101,7 +102,9 @@ def retry(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Put a task that has ended again, as a new one. If it has failed, its dead letter is retried, once."""
+    """Enqueue a finished task again, as a new task. If the task failed, its dead letter is retried, which
+    works only once.
+    """
     with connected(ctx, cluster) as log:
         new_id = log.retry_task(topic, task_id, group, source=source)
     if as_json:
@@ -120,7 +123,7 @@ def remove(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Cancel a task that has not ended, or remove the dead letter of one that has failed."""
+    """Cancel an unfinished task, or remove the dead letter of a failed task."""
     with connected(ctx, cluster) as log:
         if not log.remove_task(topic, task_id, group, source=source):
             raise ConfigError(

@@ -1,6 +1,7 @@
-"""How all commands parse and print points in time.
+"""Parses and formats points in time for all commands.
 
-A date and time without a UTC offset is UTC, as in Kafka's tools and in everything that raftlog prints.
+A date and time without a UTC offset is interpreted as UTC, as in Kafka's tools. raftlog also prints all times
+in UTC.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ _MS: Final = timedelta(milliseconds=1)
 
 
 def parse_time(text: str, now_ms: int) -> int | None:
-    """Return the milliseconds since 1970, which are negative before that, or None if this is not a time.
+    """Parse a time into milliseconds since 1970 (negative for earlier times), or return None if it is
+    invalid.
 
     Args:
-        text: as ``TIMES_HELP`` describes it.
-        now_ms: the present time, from which "30m" counts back, at most to 1970.
+        text: A time in one of the formats that ``TIMES_HELP`` describes.
+        now_ms: The current time. Relative times such as "30m" count back from it, but not beyond 1970.
     """
     if re.fullmatch(r"@-?\d{1,18}", text):
         return int(text[1:])
@@ -41,7 +43,9 @@ def parse_time(text: str, now_ms: int) -> int | None:
 
 
 def say_time(ms: int) -> str:
-    """Return a time as text, with its UTC offset; outside the years 1 to 9999 as ``parse_time`` reads it."""
+    """Format a timestamp in ISO 8601 with its UTC offset, or as ``@MS`` if it is outside the years 1 to
+    9999.
+    """
     try:
         return (_EPOCH + ms * _MS).isoformat(timespec="milliseconds")
     except OverflowError:
@@ -49,10 +53,10 @@ def say_time(ms: int) -> str:
 
 
 def check_number(text: str, option: str) -> None:
-    """Refuse a number that is too large for an offset or a time.
+    """Reject a number that is too large to be an offset or a timestamp.
 
     Raises:
-        ConfigError: it has more than 18 digits.
+        ConfigError: The number has more than 18 digits.
     """
     if re.search(r"\d{19}", text):
         raise ConfigError(f"{option} {text!r} is too large for an offset or a time")

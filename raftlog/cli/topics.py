@@ -35,9 +35,11 @@ if TYPE_CHECKING:
 app = typer.Typer(help="List, create, alter, describe and delete topics.", no_args_is_help=True)
 
 GROUPS_SHOWN: Final = 3
-"""How many groups `raftlog topics list` names for a topic: those that are furthest behind."""
+"""The maximum number of groups that `raftlog topics list` shows per topic. Groups with the most lag come
+first.
+"""
 _GROUP_MIN: Final = 12
-"""Their names keep so many characters on narrow terminals."""
+"""On narrow terminals, group names are not shortened below this many characters."""
 
 TopicArgument = Annotated[
     str, typer.Argument(metavar="TOPIC", help="Name of the topic.", autocompletion=complete_topic)
@@ -54,10 +56,10 @@ def list_topics(
         bool, typer.Option("--wide", "-w", help="Size, rate and lag too, as on a terminal.")
     ] = False,
 ) -> None:
-    """List the topics: partitions, replicas and records of each.
+    """List the topics with their numbers of partitions, replicas and records.
 
-    On a terminal, with --wide or --json also the size of one replica, the records per second over the last
-    minute, and how far behind the groups are that read it.
+    On a terminal, or with --wide or --json, also show the size of one replica, the records per second over
+    the last minute, and the lag of the groups that read the topic.
     """
     with connected(ctx, cluster) as log:
         if quiet:
@@ -81,7 +83,9 @@ def list_topics(
 
 
 def _activity_json(activity: TopicActivity) -> dict[str, Any]:
-    """The fields of the topic's description, and beside them what goes on in it."""
+    """Return the fields of the topic's description, plus its size, write rate and consumer lag, for
+    ``--json``.
+    """
     import msgspec
 
     readers = activity.readers
@@ -98,8 +102,11 @@ def _size(topic: TopicDescription) -> int:
 
 
 def topics_table(topics: list[TopicDescription], activities: list[TopicActivity] | None = None) -> Table:
-    """Make the table of topics. Scripts read its first columns by their position, and an empty one counts for
-    none, so more columns are only shown to who asks for them."""
+    """Build the table of topics. The size, rate and lag columns are added only if ``activities`` is given.
+
+    Those columns are opt-in because scripts read columns by position, and an empty "under-replicated" cell
+    would shift the ones after it.
+    """
     names = ["topic", "partitions", "replicas", "records", "under-replicated"]
     if activities is not None:
         names += ["size", "records/s", "lag"]
@@ -132,14 +139,17 @@ def _activity_cells(activity: TopicActivity) -> list[Cell]:
 
 
 class Behind:
-    """The groups that read a topic, and how far each is behind: as many as there is room for, the furthest
-    behind first."""
+    """A table cell that lists a topic's consumer groups and their lag, largest lag first, as far as space
+    allows.
+    """
 
     def __init__(self, readers: Sequence[Reader]) -> None:
         self._readers = readers
 
     def within(self, width: int) -> str:
-        """See :class:`raftlog.cli.tables.Flexible`."""
+        """Return the text with as many groups as fit in ``width``. See
+        :class:`raftlog.cli.tables.Flexible`.
+        """
         for shown in range(min(GROUPS_SHOWN, len(self._readers)), 0, -1):
             text = self._text(shown)
             if width_of(text) <= width:
@@ -175,7 +185,7 @@ def create(
     ] = None,
     exist_ok: Annotated[bool, typer.Option("--exist-ok", help="Accept a topic that is there.")] = False,
 ) -> None:
-    """Create a topic; return once each partition has a leader."""
+    """Create a topic, and wait until each partition has a leader."""
     factor, settings = _factor(replication_factor), parse_settings(config or [])
     with connected(ctx, cluster) as log, waiting_for(f"each partition of {topic} to have a leader"):
         log.create_topic(
@@ -213,7 +223,7 @@ def alter(
         typer.Option("--reset", metavar="KEY", help="Back to the default of this setting. Repeatable."),
     ] = None,
 ) -> None:
-    """Change a topic while it is in use: more partitions, another number of replicas, other settings."""
+    """Add partitions to a topic, or change its replication factor or settings. The topic can stay in use."""
     factor = None if replication_factor is None else _factor(replication_factor)
     settings: dict[str, str | None] = {**parse_settings(config or [])}
     for name in reset or []:
@@ -243,7 +253,7 @@ def alter(
 def describe(
     ctx: typer.Context, topic: TopicArgument, cluster: ClusterOption = "default", as_json: JsonOption = False
 ) -> None:
-    """Show a topic's settings, and each partition's leader, term and positions."""
+    """Show a topic's settings, and each partition's leader, term and offsets."""
     with connected(ctx, cluster) as log:
         described = log.describe_topic(topic)
     if as_json:
@@ -286,7 +296,7 @@ def delete_records(
     if isinstance(target, int):
         what = f"the records from before {say_time(target)}"
     with connected(ctx, cluster) as log:
-        log.describe_topic(topic)  # raises UnknownTopic before the user is asked
+        log.describe_topic(topic)  # Raise UnknownTopic before prompting the user.
         if not yes:
             typer.confirm(f"Delete {what} in topic {topic}?", abort=True)
         found = log.delete_records(topic, target)
@@ -323,7 +333,7 @@ def delete(
 ) -> None:
     """Delete a topic and every record in it."""
     with connected(ctx, cluster) as log:
-        log.describe_topic(topic)  # raises UnknownTopic before the user is asked
+        log.describe_topic(topic)  # Raise UnknownTopic before prompting the user.
         if not yes:
             typer.confirm(f"Delete topic {topic} and every record in it?", abort=True)
         log.delete_topic(topic)
@@ -342,7 +352,7 @@ def parse_settings(pairs: list[str]) -> dict[str, str]:
     """Parse ``["a=1", …]`` into a dict.
 
     Raises:
-        ConfigError: a pair has no "=".
+        ConfigError: A pair has no "=" or no key.
     """
     settings = {}
     for pair in pairs:

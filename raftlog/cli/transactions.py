@@ -33,7 +33,7 @@ def list_transactions(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List the transactions that are open, and for how long."""
+    """List the open transactions, and how long each has been open."""
     if topic is not None:
         _list_open(ctx, cluster, topic, as_json)
         return
@@ -101,7 +101,7 @@ def describe(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Show one transactional id: its state, and what its transaction has enlisted."""
+    """Show a transactional id's state, and the partitions and groups in its transaction."""
     with connected(ctx, cluster) as log:
         found = log.describe_transaction(transactional_id)
     if as_json:
@@ -144,7 +144,9 @@ def abort(
     epoch: Annotated[int | None, typer.Option("--epoch", min=0, max=2**15 - 1)] = None,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
 ) -> None:
-    """Abort what an id has open, or what hangs in a partition; `list --topic` shows that."""
+    """Abort the open transaction of a transactional id, or a hanging transaction in one partition. To find
+    hanging transactions, use `list --topic`.
+    """
     given = (topic, partition, producer_id, epoch)
     if (transactional_id is None) == (given == (None,) * 4):
         raise ConfigError("name a transactional id, or --topic, --partition, --producer-id and --epoch")
@@ -152,10 +154,11 @@ def abort(
         if transactional_id is not None:
             found = log.describe_transaction(
                 transactional_id
-            )  # raises UnknownTransactionalId before the user is asked
+            )  # Raise UnknownTransactionalId before prompting the user.
             if not yes:
                 typer.confirm(f"Abort what {transactional_id} has open ({found.state})?", abort=True)
-                found = log.describe_transaction(transactional_id)  # it may have ended meanwhile
+                # The transaction may have ended during the prompt.
+                found = log.describe_transaction(transactional_id)
             log.abort_transaction(transactional_id)
             if found.state not in ("ongoing", "prepare_abort"):
                 say(f"warning: {transactional_id} had no open transaction ({found.state})")

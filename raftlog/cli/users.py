@@ -35,7 +35,10 @@ UserArgument = Annotated[
     str, typer.Argument(metavar="USER", help="Name of the user.", autocompletion=complete_user)
 ]
 _TAKES_PASSWORD: Final = {"allow_extra_args": True}
-"""A password on the command line gets to :func:`_password`. A usage message would repeat it."""
+"""Lets extra arguments through, so that :func:`_password` can reject a password on the command line.
+
+Click's own usage error would echo the password.
+"""
 
 
 @app.command("list")
@@ -45,7 +48,7 @@ def list_users(
     quiet: QuietOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List the users, and how many ACLs name each of them."""
+    """List the users, and the number of ACLs for each."""
     with connected(ctx, cluster) as log:
         found = log.describe_security()
     if quiet:
@@ -70,12 +73,13 @@ def list_users(
 
 @app.command(context_settings=_TAKES_PASSWORD)
 def add(ctx: typer.Context, user: UserArgument, cluster: ClusterOption = "default") -> None:
-    """Add a user. The password is asked for, or read from a pipe or from RAFTLOG_NEW_PASSWORD."""
+    """Add a user. The password is prompted for, or read from a pipe or from RAFTLOG_NEW_PASSWORD."""
     password = _password(user, ctx.args)
     with connected(ctx, cluster) as log:
         log.add_user(user, password)
         console().print(f"user {user} can log in", markup=False)
-        with contextlib.suppress(PermissionDenied):  # who may add users need not see the settings
+        # A user who may add users is not necessarily allowed to read the settings.
+        with contextlib.suppress(PermissionDenied):
             if log.describe_security().settings.login != "required":
                 named = None if cluster == "default" else cluster
                 require = shell_command("raftlog security", login="required", cluster=named)
@@ -84,7 +88,7 @@ def add(ctx: typer.Context, user: UserArgument, cluster: ClusterOption = "defaul
 
 @app.command(context_settings=_TAKES_PASSWORD)
 def passwd(ctx: typer.Context, user: UserArgument, cluster: ClusterOption = "default") -> None:
-    """Change a user's password. It is asked for, or read from a pipe or from RAFTLOG_NEW_PASSWORD."""
+    """Change a user's password. It is prompted for, or read from a pipe or from RAFTLOG_NEW_PASSWORD."""
     password = _password(user, ctx.args)
     with connected(ctx, cluster) as log:
         log.set_password(user, password)
@@ -95,7 +99,7 @@ def passwd(ctx: typer.Context, user: UserArgument, cluster: ClusterOption = "def
 def remove(
     ctx: typer.Context, user: UserArgument, cluster: ClusterOption = "default", yes: YesOption = False
 ) -> None:
-    """Remove a user. ACLs and quotas that name it stay."""
+    """Remove a user. The user's ACLs and quotas are kept."""
     with connected(ctx, cluster) as log:
         found = log.describe_security()
         if user in found.users and not yes:
@@ -110,7 +114,7 @@ def remove(
 
 
 def _password(user: str, rest: list[str]) -> str:
-    """The new password: from the environment, the terminal or a pipe."""
+    """Read the new password from the environment, the terminal or a pipe."""
     from raftlog.security.words import parse_user
 
     if rest:
@@ -118,7 +122,7 @@ def _password(user: str, rest: list[str]) -> str:
             "a password is no argument, because others on this machine can read those: leave it out, and it "
             "is asked for"
         )
-    parse_user(user)  # before the password is typed twice
+    parse_user(user)  # Validate the name before the user types the password twice.
     given = os.environ.get(PASSWORD_VARIABLE)
     if given:
         return given

@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 NUMBERS = frozenset({"partition", "replica", "indexes", "offsets", "bytes"})
 DEPTH = 2
-"""How deep below the named directory the brokers' directories are searched."""
+"""How many levels below the given directory to search for broker directories."""
 
 
 class NoData(DataDirError):
-    """There is no broker's data in the directory."""
+    """The directory contains no broker data."""
 
     hint = "name the directory of `raftlog start --data-dir`, or one broker's directory in it"
 
@@ -33,7 +33,9 @@ def verify(
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Check every byte of a data directory, offline, changing nothing; exit with 1 if anything is wrong."""
+    """Check every byte of a data directory, offline and without changing it. Exit with 1 if a problem is
+    found.
+    """
     import asyncio
 
     reports = {}
@@ -51,10 +53,10 @@ def verify(
 
 
 def broker_folders(data_dir: Path) -> list[Path]:
-    """Return the brokers' directories at or below ``data_dir``, sorted.
+    """Return the broker directories at or below ``data_dir``, sorted.
 
     Raises:
-        NoData: there are none.
+        NoData: No broker directory was found.
     """
     from raftlog.storage.identity import IDENTITY_PATH
 
@@ -66,8 +68,10 @@ def broker_folders(data_dir: Path) -> list[Path]:
 
 
 async def _verify(folder: Path) -> VerifyReport:
-    """Check one broker's directory. DataDirLocked if the broker is running, because a write in progress looks
-    like damage."""
+    """Verify one broker's directory.
+
+    Raises DataDirLocked if the broker is running, because a write in progress would look like damage.
+    """
     from raftlog.storage.real_disk import RealDisk
     from raftlog.storage.verify import verify as verify_disk
 

@@ -1,4 +1,6 @@
-"""``raftlog work``: calls a function of the user's for the tasks of a queue, until it is stopped."""
+"""``raftlog work``: runs a worker that calls a user's function for each task of a queue, until it is
+stopped.
+"""
 
 from __future__ import annotations
 
@@ -72,11 +74,11 @@ def work(
     results: Annotated[str | None, _setting("keep|none", "none: there is no topic of results.")] = None,
     cluster: ClusterOption = "default",
 ) -> None:
-    """Call a function for each task of a queue. If it raises, the task is tried again.
+    """Call a function for each task of a queue. If the function raises, the task is retried.
 
-    After SIGTERM or Ctrl-C no task begins, and those that run have --stop-timeout; then the exit code
-    is 0. A second Ctrl-C ends at once, with 130. What is not done goes to other workers, and no attempt is
-    counted.
+    After SIGTERM or Ctrl-C, no new task starts, running tasks have --stop-timeout to finish, and the exit
+    code is 0. A second Ctrl-C exits immediately with 130. Unfinished tasks go to other workers, and the
+    interruption does not count as a failed attempt.
     """
     leave_to_command()
     from raftlog.client.queue.running import check_work
@@ -88,12 +90,14 @@ def work(
         with _ended_by_sigterm():
             if serde is not None:
                 settings["serde"] = _load(f"raftlog.serde:{serde}" if serde in ("json", "string") else serde)
-            QueueConfig(**settings)  # before the user's module, which may take long to load
+            # Validate the settings before importing the user's module, which may be slow.
+            QueueConfig(**settings)
             fn = _load(function)
             check_work(fn, threads, stop_timeout)
             _show_logs()
             tasks = stack.enter_context(connected(ctx, cluster, explain=False)).queue(queue, **settings)
-        stack.enter_context(contextlib.redirect_stdout(stdout()))  # what the function prints
+        # Let the user's function print to the real stdout.
+        stack.enter_context(contextlib.redirect_stdout(stdout()))
         try:
             if tasks.work(fn, threads, stop_timeout):
                 _end_now(tasks, 0)
@@ -106,8 +110,11 @@ def work(
 
 @contextlib.contextmanager
 def _ended_by_sigterm() -> Iterator[None]:
-    """The first process of a container ignores SIGTERM unless it has a handler. It would begin tasks after
-    that, and be killed amid them."""
+    """Exit the process on SIGTERM while the block runs.
+
+    The first process of a container ignores SIGTERM unless it has a handler. Without one, a worker that is
+    signalled during start-up would start tasks anyway, and be killed in the middle of them.
+    """
     former = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     try:
         yield
@@ -116,10 +123,11 @@ def _ended_by_sigterm() -> Iterator[None]:
 
 
 def _load(path: str) -> Any:
-    """What ``module:name`` stands for.
+    """Import and return the object that ``path``, in the form ``module:name``, refers to.
 
     Raises:
-        ConfigError: nothing. If the module has raised an exception, its traceback was printed.
+        ConfigError: The object cannot be loaded. If importing the module raised an exception, its traceback
+            is printed first.
     """
     module, _, name = path.partition(":")
     if module.endswith(".py") or not all(map(str.isidentifier, [*module.split("."), *name.split(".")])):
@@ -149,7 +157,7 @@ def _is_ours(module: str) -> bool:
 
 
 def _show_logs() -> None:
-    """Failures of tasks go to stderr, unless the user's module has said where logs go."""
+    """Log task failures to stderr, unless the user's module has already configured logging."""
     import logging
 
     from raftlog.environment import Environment
@@ -161,8 +169,11 @@ def _show_logs() -> None:
 
 
 def _end_now(queue: Queue, code: int) -> NoReturn:
-    """End the process without waiting for anything: tasks that others have by now still run here, perhaps on
-    threads of their own, or the brokers do not answer."""
+    """Try briefly to close the queue, then exit the process without waiting for other threads.
+
+    A normal exit could hang: tasks that were already handed to other workers may still be running in this
+    process, or the brokers may not be responding.
+    """
     import logging
     import threading
 
