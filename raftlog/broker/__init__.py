@@ -1,21 +1,25 @@
-"""A broker: runs replicas of many Raft groups, and serves clients and other brokers. It needs no Ray.
+"""The broker, which runs replicas of many Raft groups and serves clients and other brokers. It needs no Ray.
 
-Begin with ``replication/replica.py``, which drives one Raft node, and then ``broker.py``, which connects the
-parts of a broker. The folders; imports run downwards:
+Begin with ``replication/replica.py``, which drives one Raft node. Then read ``broker.py``, which wires the
+parts of a broker together. Each entry in this table imports only from the entries below it:
 
 ================= ==========================================================================================
 ``start.py``      starts a broker on its data directory
-``metrics/``      what a broker measures of itself
-``requests/``     handlers of all requests
-``broker.py``     the parts of one broker, from its start to its end
-``hosting/``      which replicas run here, and their repair
-``coordinators/`` coordinators of consumer groups and transactions
-``bootstrap/``    how data directories begin: founding, joining, ``raftlog recover``
-``metadata/``     the cluster's metadata: the metadata group's replica, and changes
-``partitions/``   replicas of partitions that hold records, and retention
-``replication/``  one replica of a Raft group, and what all replicas of a broker share
+``metrics/``      the broker's metrics
+``requests/``     the handlers of all requests
+``broker.py``     creates, starts and stops the parts of one broker
+``hosting/``      decides which replicas run on this broker, and repairs them
+``coordinators/`` the coordinators of consumer groups and transactions
+``bootstrap/``    initialises data directories: bootstrap, joining, ``raftlog recover``
+``metadata/``     the replica of the metadata group, and changes to the cluster metadata
+``partitions/``   the replicas of partitions that hold records, and retention
+``replication/``  one replica of a Raft group, and the services that all replicas of a broker share
 ``archiving/``    reads and writes the archive
 ================= ==========================================================================================
 
-Nothing below ``broker.py`` imports it. A folder says in its ``host.py`` what it needs of the broker.
+The packages below ``broker.py`` never import it. Instead, each declares in its ``host.py`` what it needs from
+the broker.
+
+Three terms come from the stored data. A *cut* is a snapshot of the whole cluster in the archive, a *tail* is
+an archived log segment, and a *volume* is a compacted or remote segment file.
 """

@@ -26,12 +26,13 @@ async def start_broker(
     progress: Progress | None = None,
     broker_class: type[Broker] = Broker,
 ) -> Broker:
-    """Recover the data in a founded directory (see :mod:`raftlog.broker.bootstrap.founding`) and begin to
-    serve.
+    """Recover the data in a bootstrapped data directory, and start serving.
+
+    See :mod:`raftlog.broker.bootstrap.founding` for how a directory is bootstrapped.
 
     Raises:
-        DataDirError: the directory was not founded, is locked by another process, belongs to another broker,
-            or is damaged.
+        DataDirError: The directory was not bootstrapped, is locked by another process, belongs to another
+            broker, or is damaged.
     """
     identity = await load_identity(disk)
     store = await BrokerStore.open(

@@ -1,17 +1,17 @@
-"""The aborted transactions of a partition, whose records readers of committed records skip.
+"""The index of a partition's aborted transactions, whose records ``read_committed`` consumers skip.
 
-A range goes from a transaction's first record to its abort marker. It hides the records of one producer;
-records of others lie in between. Ranges are in the order of their markers, which is not the order of their
-first offsets: a transaction that began early may end late. To find the ranges that overlap ``[start, end)``
-without scanning all others, each has the last stable offset after its marker::
+A range extends from a transaction's first record to its abort marker. It hides only the records of that
+producer, and other producers' records may lie in between. Ranges are sorted by marker offset, not by first
+offset, since a transaction that began early may end late. To find the ranges that overlap ``[start, end)``
+without scanning them all, each range stores the last stable offset after its marker::
 
     offset   0   1   2   3   4   5        a: record of A; xA: its abort marker
              a   b   xA  c   xC  xB
     ranges   (A, 0 to 2, stable 1)  (C, 3 to 4, stable 1)  (B, 1 to 5, stable 6)
 
-A transaction whose marker comes later was open at that marker, or began later still, so it begins at or above
-``stable``. Once ``stable`` reaches ``end``, no further range overlaps. The last stable offset never
-decreases, so the search may stop there. (Kafka's transaction index does the same.)
+A transaction with a later marker was either open at this marker or began after it, so it begins at or above
+``stable``. The last stable offset never decreases, so once ``stable`` reaches ``end``, no further range can
+overlap and the search stops. Kafka's transaction index works the same way.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class AbortedRange(NamedTuple):
 
 
 class AbortedRanges:
-    """The ranges that end above the log's start, packed into 34 bytes each."""
+    """The aborted ranges that end above the log start offset, packed into 34 bytes each."""
 
     __slots__ = ("_packed",)
 
@@ -60,11 +60,11 @@ class AbortedRanges:
         self._packed += _RANGE.pack(*aborted)
 
     def _first_ending_at(self, offset: int) -> int:
-        """Position of the first range whose marker is not below ``offset``."""
+        """Return the position of the first range whose abort marker is at or above ``offset``."""
         return bisect_left(range(len(self)), offset, key=lambda position: self[position].marker_offset)
 
     def overlapping(self, start: int, end: int) -> list[AbortedRange]:
-        """Ranges that overlap ``[start, end)``, in the order of their markers."""
+        """Return the ranges that overlap ``[start, end)``, in the order of their markers."""
         found = []
         for position in range(self._first_ending_at(start), len(self)):
             each = self[position]
@@ -79,9 +79,9 @@ class AbortedRanges:
         del self._packed[: self._first_ending_at(offset) * _RANGE.size]
 
     def copy(self) -> AbortedRanges:
-        """An independent copy. It copies one block of memory."""
+        """Return an independent copy. This is cheap, because it copies a single block of memory."""
         return AbortedRanges(self._packed)
 
     def packed(self) -> bytes:
-        """All ranges, encoded for a snapshot."""
+        """Return all ranges, encoded for a snapshot."""
         return bytes(self._packed)

@@ -1,8 +1,8 @@
-"""Encodes commands and snapshots of state machines, and has the errors that halt a replica.
+"""Encodes the commands and snapshots of state machines, and defines the errors that halt a replica.
 
-A command is the msgpack array ``(type, version, field, …)``. The layout of a type and version never changes.
-A changed command gets a new version, and leaders propose it only when the cluster's feature level guarantees
-that every replica knows it.
+A command is the msgpack array ``(type, version, field, …)``. The layout of a given type and version never
+changes. A changed command gets a new version, and leaders propose it only when the cluster's feature level
+guarantees that every replica supports it.
 """
 
 from __future__ import annotations
@@ -23,34 +23,36 @@ class ApplyHalted(AssertionError):
 
 
 class ApplyMismatch(ApplyHalted):
-    """A committed entry contradicts the state: the leader has decided against a different one."""
+    """A committed entry contradicts the local state, so the leader must have had a different state."""
 
 
 class UnknownToRelease(ApplyHalted):
-    """A newer release has written this entry or snapshot. With that release the replica continues here."""
+    """The entry or snapshot was written by a newer release. The replica resumes once it runs that release."""
 
 
 class UnknownCommand(UnknownToRelease):
-    """A committed command that this release does not know."""
+    """A committed command is not supported by this release."""
 
 
 class UnknownSnapshot(UnknownToRelease):
-    """A snapshot that this release does not know."""
+    """A snapshot has a format that this release does not support."""
 
 
 class CommandStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Base class of commands. An additional field is refused: if it were ignored, replicas would diverge."""
+    """Base class of commands. Unknown fields are rejected, because ignoring them would make replicas
+    diverge.
+    """
 
     type: ClassVar[int]
     version: ClassVar[int] = 1
     needs_level: ClassVar[int] = 1
-    """The lowest feature level at which leaders may propose it."""
+    """The lowest feature level at which leaders may propose this command."""
     result: ClassVar[Any] = None
-    """The type of its result, with which a response to another broker is decoded."""
+    """The type of the command's result, used to decode the response when a broker forwards the command."""
 
 
 def needs_upgrade(command: CommandStruct, level: int) -> NeedsUpgrade | None:
-    """The error if the command must not be proposed at this feature level of the cluster, or None."""
+    """Return an error if the command needs a higher feature level than ``level``, or else None."""
     if command.needs_level <= level:
         return None
     return NeedsUpgrade(
@@ -67,8 +69,8 @@ class CommandCodec(Generic[C]):
     """Encodes and decodes the commands of one state machine.
 
     Args:
-        machine: name of the machine, for errors.
-        commands: its commands; (type, version) must be unique among them.
+        machine: The name of the state machine, for error messages.
+        commands: The command classes. Each must have a unique (type, version).
     """
 
     def __init__(self, machine: str, *commands: type[C]) -> None:
@@ -92,16 +94,17 @@ class CommandCodec(Generic[C]):
             if found is not None:
                 return msgspec.convert(fields, found)
         except (msgspec.DecodeError, ValueError, TypeError, RecursionError) as error:
-            # also for too few items, unhashable ones, and arrays that are nested too deeply
+            # These errors also cover too few items, unhashable items, and arrays that are nested too deeply.
             raise UnknownCommand(f"undecodable {self._machine} command: {error}") from error
         raise UnknownCommand(f"{self._machine} command of type {number!r}, version {version!r}: upgrade")
 
     def command_of(self, entry: Entry, applied_index: int) -> C | None:
-        """Return the command in the entry that is to be applied after ``applied_index``. None: the entry
-        changes nothing.
+        """Decode the command in the entry that follows ``applied_index``.
+
+        Return None for no-op and configuration entries, which do not change the state.
 
         Raises:
-            ApplyMismatch, UnknownCommand: the replica must halt.
+            ApplyMismatch, UnknownCommand: The entry cannot be applied, and the replica must halt.
         """
         if entry.index != applied_index + 1:
             raise ApplyMismatch(f"entry {entry.index} does not follow {applied_index}")
@@ -122,10 +125,10 @@ S = TypeVar("S", bound=SnapshotStruct)
 
 
 def decode_snapshot(data: Buffer, cls: type[S], version: int, newer: Mapping[int, type[S]] = {}) -> S:
-    """Decode a snapshot of exactly this version, or of one of the ``newer`` versions with their layouts.
+    """Decode a snapshot of ``version`` as ``cls``, or a snapshot of a version in ``newer`` as that class.
 
     Raises:
-        UnknownSnapshot: the data have another version, or are no snapshot of this state machine.
+        UnknownSnapshot: The data has another version, or is not a snapshot of this state machine.
     """
     layouts = {version: cls, **newer}
     try:

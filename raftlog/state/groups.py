@@ -1,26 +1,26 @@
 """The state machine of a ``__groups`` partition: consumer groups, their members and committed offsets.
 
-The leader decides (``raftlog.broker.coordinators.group_coordinator``) and logs its decisions, and apply only
-stores them. It runs no assignor, and depends on no clock and no metadata of topics. The decision about a
-heartbeat is one command, so a crash never leaves half of it.
+The leader makes all decisions (``raftlog.broker.coordinators.group_coordinator``) and logs them. Applying an
+entry only stores the result: it runs no assignor, and depends neither on a clock nor on topic metadata.
+Everything that follows from one heartbeat is a single command, so a crash never leaves a partial change.
 
-A member *owns* the partitions in its ``assigned``, and those in ``revoking`` until it reports that it has
-given them up. Two members of a group never own the same partition (:meth:`GroupsState.check_invariants`).
+A member *owns* the partitions in its ``assigned``, and also those in ``revoking`` until it reports that it
+has given them up. Two members of a group never own the same partition (:meth:`GroupsState.check_invariants`).
 
-A *static* member (KIP-848) may leave and return under another member id. Until then, or until its session
-expires, it keeps its partitions. ``static`` says which member each instance id stands for.
+A *static* member (KIP-848) may leave and return under another member id. It keeps its partitions until it
+returns or its session expires. ``static`` maps each instance id to its current member.
 
-Members that speak Kafka's classic protocol are in ``classic``. They assign the partitions among themselves:
-the leader among the members computes the assignment, and the state machine only stores it. The group's epoch
-is their generation.
+Groups that use Kafka's classic protocol are in ``classic``. Their members assign the partitions themselves:
+the group leader, which is one of the members, computes the assignment, and the state machine only stores it.
+The group epoch serves as their generation.
 
-A group can change its protocol while it has members. As long as some speak the newer protocol, the others are
-*guests*: the coordinator assigns their partitions, too, and ``guests`` has what they send with the classic
-protocol.
+A group can switch protocols while it has members. As long as at least one member uses the KIP-848 protocol,
+the group is *mixed*: the coordinator also assigns the partitions of the classic members, and ``guests``
+stores the assignors and subscriptions that those members sent.
 
-Offsets of a transaction are ``pending`` until its marker (:class:`EndOffsets`) commits or drops them. Ended
-transactions are remembered, so requests that arrive after the marker have no effect. The transactions of
-producers that keep their epoch are numbered within it, and the next one has the next number.
+A transaction's offsets stay in ``pending`` until its marker (:class:`EndOffsets`) commits or drops them.
+Ended transactions are remembered, so that requests that arrive after the marker have no effect. If a producer
+keeps its epoch across transactions, they are numbered consecutively within the epoch.
 """
 
 from __future__ import annotations
@@ -52,28 +52,33 @@ from raftlog.state.command import (
 
 _SNAPSHOT_VERSION: Final = 1
 _CLASSIC_SNAPSHOT_VERSION: Final = 2
-"""With classic groups, static members, and transactions of producers that keep their epoch. They need feature
-level 2, so below it snapshots are of version 1."""
+"""The snapshot version that adds classic groups, static members and numbered transactions.
+
+These need feature level 2, so snapshots below that level have version 1.
+"""
 _MIXED_SNAPSHOT_VERSION: Final = 3
-"""With guests, which need feature level 4."""
+"""The snapshot version that adds groups with members of both protocols, which need feature level 4."""
 
 Assignment: TypeAlias = dict[bytes, tuple[int, ...]]
-"""topic id -> partitions, both in ascending order, without empty tuples. Never changed in place."""
+"""Maps topic ids to partition numbers, both sorted and without empty tuples. Never modified in place."""
 Key: TypeAlias = tuple[bytes, int]
-"""(topic id, partition)."""
+"""Identifies a partition as (topic id, partition number)."""
 Protocols: TypeAlias = dict[str, bytes]
-"""The assignors that a guest knows, the preferred one first, and its subscription for each. Never empty."""
+"""Maps each assignor that a classic member supports to the member's subscription for it.
+
+The preferred assignor comes first. The dict is never empty.
+"""
 
 
 def keys_of(assignment: Assignment) -> Iterator[Key]:
-    """The partitions of an assignment, one by one."""
+    """Yield each partition of an assignment as (topic id, partition number)."""
     for topic_id, partitions in assignment.items():
         for partition in partitions:
             yield topic_id, partition
 
 
 def assignment_of(keys: Iterable[Key]) -> Assignment:
-    """The assignment that consists of these partitions."""
+    """Build an assignment from (topic id, partition number) pairs."""
     found: dict[bytes, list[int]] = {}
     for topic_id, partition in sorted(keys):
         found.setdefault(topic_id, []).append(partition)
@@ -87,11 +92,11 @@ class MemberState(IntEnum):
     """How far a member has reconciled its assignment with its target (KIP-848)."""
 
     STABLE = 0
-    """It has the target assignment of its epoch."""
+    """The member has the full target assignment of its epoch."""
     UNREVOKED = 1
-    """It has to give up the partitions in ``revoking``, and has not reported yet that it did."""
+    """The member must give up the partitions in ``revoking``, and has not confirmed that yet."""
     UNRELEASED = 2
-    """It has revoked its partitions, and waits for partitions that other members still own."""
+    """The member has revoked what it had to, and is waiting for partitions that others still own."""
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
@@ -99,24 +104,26 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     client_id: str
     host: str
     topics: tuple[str, ...]
-    """Names of the topics to which it subscribes, in ascending order."""
+    """The names of the topics that the member subscribes to, sorted."""
     session_timeout_ms: int
     rebalance_timeout_ms: int
     epoch: int = 0
-    """The group epoch whose target assignment it has reached or is reaching. Commits of offsets have to name
-    it. It never decreases."""
+    """The group epoch whose target assignment the member has reached or is moving to.
+
+    Offset commits must carry this epoch. It never decreases.
+    """
     previous_epoch: int = 0
-    """The previous epoch, which the member still sends if it has lost the last answer."""
+    """The member's previous epoch, which it still sends if the last heartbeat response was lost."""
     revision: int = 0
-    """Version of the assignment, incremented with every change of ``assigned``."""
+    """The version of the member's assignment, incremented whenever ``assigned`` changes."""
     state: MemberState = MemberState.STABLE
     assigned: Assignment = {}
     revoking: Assignment = {}
     target: Assignment = {}
-    """Its target assignment, computed for the group's epoch."""
+    """The member's target assignment, computed for the current group epoch."""
 
     def holds(self, key: Key) -> bool:
-        """Whether this member owns the partition, so that no other member may."""
+        """Return True if this member owns the partition, which means that no other member may have it."""
         topic_id, partition = key
         return partition in self.assigned.get(topic_id, ()) or partition in self.revoking.get(topic_id, ())
 
@@ -124,21 +131,24 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 class Group(msgspec.Struct, frozen=True, array_like=True):
     group_id: str
     epoch: int
-    """Incremented when members, subscriptions or the partitions of their topics change. All target
-    assignments are of this epoch."""
+    """The group epoch, incremented when members, subscriptions or the subscribed partitions change.
+
+    All target assignments belong to this epoch.
+    """
     assignor: str = ""
     topics: dict[str, tuple[bytes, int]] = {}
-    """The subscribed topics for which the targets were computed: name -> (topic id, number of partitions).
-    While there are no members, those of the last ones."""
+    """The topics for which the targets were computed, as name -> (topic id, partition count).
+
+    An empty group keeps the topics of its last members.
+    """
     topics_version: int = 0
-    """Version of the metadata from which ``topics`` is. Older metadata are ignored."""
+    """The metadata version that ``topics`` was taken from. Older metadata is ignored."""
     members: dict[str, Member] = {}
     empty_since_ms: int = 0
-    """Leader time at which the last member left, or the group was created without members; 0 if it has
-    members."""
+    """The log time at which the group became empty or was created empty, or 0 if it has members."""
 
     def changed(self, change: ChangeGroup, time_ms: int) -> Group:
-        """The group after a change at this leader time (ms)."""
+        """Return the group with ``change`` applied at log time ``time_ms``."""
         members = {name: member for name, member in self.members.items() if name not in change.removed}
         members.update({member.member_id: member for member in change.members})
         return Group(
@@ -153,11 +163,11 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StaticMember(msgspec.Struct, frozen=True, array_like=True):
-    """The member for which an instance id stands."""
+    """The member that currently holds a static instance id."""
 
     member_id: str
     is_away: bool = False
-    """It has left and may return. It reads nothing meanwhile, and no other member may read its partitions."""
+    """True if the member has left but may return. Its partitions stay reserved and unread meanwhile."""
 
 
 class ClassicMember(msgspec.Struct, frozen=True, array_like=True):
@@ -165,29 +175,28 @@ class ClassicMember(msgspec.Struct, frozen=True, array_like=True):
 
     member_id: str
     instance_id: str | None
-    """Set for a static member (KIP-345): a restart of the client does not change the group."""
+    """The instance id of a static member (KIP-345), whose restart causes no rebalance, or else None."""
     client_id: str
     host: str
     session_timeout_ms: int
     rebalance_timeout_ms: int
     subscription: bytes
-    """What it has sent to the leader with the group's protocol."""
+    """The subscription that the member sent for the group's chosen assignor, for the group leader."""
     assignment: bytes = b""
-    """What the leader has sent to it."""
+    """The assignment that the group leader computed for this member."""
 
 
 class ClassicGroup(msgspec.Struct, frozen=True, array_like=True):
-    """The members of a group that speaks Kafka's classic protocol, at the generation that is the group's
-    epoch."""
+    """A group that uses Kafka's classic protocol. Its generation is stored as the group epoch."""
 
     protocol_type: str
-    """"consumer", or another one: Kafka Connect's is "connect"."""
+    """The protocol type: "consumer" for consumers, or for example "connect" for Kafka Connect."""
     protocol: str
-    """The assignor that all members know and most prefer; empty without members."""
+    """The most preferred assignor among those that all members support. Empty if there are no members."""
     leader: str
-    """Id of the member that assigns the partitions; empty without members."""
+    """The id of the member that assigns the partitions. Empty if there are no members."""
     is_assigned: bool
-    """Whether the leader has sent the assignment of this generation."""
+    """True once the group leader has sent the assignment for this generation."""
     members: dict[str, ClassicMember] = {}
 
 
@@ -198,30 +207,35 @@ class Offset(msgspec.Struct, frozen=True, array_like=True):
     leader_epoch: int
     metadata: str
     time_ms: int
-    """Leader time of the commit."""
+    """The log time of the commit."""
     index: int
-    """Index of the entry with the commit. Of two commits the later one is valid, even if it belongs to a
-    transaction whose marker comes first."""
+    """The log index of the entry that contains this offset.
+
+    Of two commits, the one with the higher index wins, even if the other belongs to a transaction whose
+    marker comes later.
+    """
     member_epoch: int = -1
-    """Epoch of the member that committed it; -1 if it was no member."""
+    """The epoch of the member that committed the offset, or -1 if the client was not a member."""
     order: int = 0
-    """Sequence number of the commit at the member's client; 0 if unknown."""
+    """The client's sequence number for this commit, or 0 if it is unknown."""
 
     def overtakes(self, order: int, member_epoch: int = -1) -> bool:
-        """Whether this offset was sent after the commit with that sequence number. A partition changes its
-        owner only with the group's epoch, so two commits with the same member epoch are of the same
-        member."""
+        """Return True if the same member sent this offset after its commit with sequence number ``order``.
+
+        A partition changes owner only when the group epoch changes, so two commits with the same member epoch
+        come from the same member.
+        """
         return 0 < order < self.order and member_epoch == self.member_epoch
 
 
 class Pending(msgspec.Struct, frozen=True, array_like=True):
-    """Offsets of a producer's open transaction."""
+    """The uncommitted offsets of a producer's open transaction."""
 
     epoch: int
     offsets: dict[tuple[str, bytes, int], Offset]
-    """By (group id, topic id, partition)."""
+    """The offsets, keyed by (group id, topic id, partition)."""
     number: int = 0
-    """How many transactions of this epoch have ended before."""
+    """The transaction's number within the producer epoch: how many have ended before it."""
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True):
@@ -232,29 +246,32 @@ class Ended(msgspec.Struct, frozen=True, array_like=True):
     commit: bool
     time_ms: int
     number: int = 0
-    """As in Pending. 0 before feature level 2, so releases that do not know this field lose nothing."""
+    """The transaction's number within the producer epoch.
+
+    The number is always 0 below feature level 2, so releases that do not know this field lose nothing.
+    """
 
 
 # -- commands ------------------------------------------------------------------------------------------------
 
 
 class ChangeGroup(CommandStruct, frozen=True):
-    """All changes of a group by one decision. Creates the group if it does not exist."""
+    """Apply all changes that one coordinator decision makes to a group, creating the group if necessary."""
 
     type = 1
     group_id: str
     epoch: int
     assignor: str
     topics: dict[str, tuple[bytes, int]] | None
-    """None if unchanged."""
+    """The group's new topics, or None if they are unchanged."""
     topics_version: int
     members: tuple[Member, ...]
-    """New and changed members, with all fields."""
+    """The complete new state of each added or changed member."""
     removed: tuple[str, ...] = ()
 
 
 class ChangeStaticMember(CommandStruct, frozen=True):
-    """Change a group, and say which of its members an instance id stands for."""
+    """Change a group, and record which member holds a static instance id."""
 
     type = 9
     needs_level = 2
@@ -268,15 +285,18 @@ class ChangeStaticMember(CommandStruct, frozen=True):
 
 
 class ChangeMixedGroup(CommandStruct, frozen=True):
-    """Change a group that has new guests. If it was classic, the change has all of its members."""
+    """Change a KIP-848 group whose classic members are new or changed.
+
+    If the group was purely classic before, the change lists all its members.
+    """
 
     type = 10
     needs_level = 4
     change: ChangeGroup
     guests: dict[str, Protocols]
-    """New and changed guests, by their member ids."""
+    """The protocols of the new and changed classic members, by member id."""
     static: dict[str, StaticMember]
-    """Instance ids that now stand for other members."""
+    """The static instance ids that now belong to a different member."""
 
     @property
     def group_id(self) -> str:
@@ -293,7 +313,7 @@ class NewOffset(msgspec.Struct, frozen=True, array_like=True):
     metadata: str = ""
 
     def at(self, entry: Entry, order: int, member_epoch: int = -1) -> Offset:
-        """The Offset that this entry commits."""
+        """Return the Offset to store when ``entry`` commits this offset."""
         time_ms, index = entry.leader_time_ms, entry.index
         return Offset(self.offset, self.leader_epoch, self.metadata, time_ms, index, member_epoch, order)
 
@@ -321,7 +341,7 @@ class StageOffsets(CommandStruct, frozen=True):
 
 
 class StageNumbered(StageOffsets, frozen=True):
-    """The same for a producer that keeps its epoch over several transactions."""
+    """Store the offsets of an open transaction whose producer keeps its epoch across transactions."""
 
     version = 2
     needs_level = 2
@@ -329,8 +349,11 @@ class StageNumbered(StageOffsets, frozen=True):
 
 
 class EndOffsets(CommandStruct, frozen=True):
-    """Apply a marker: the producer's transaction of this epoch has ended, for all groups of this partition.
-    An abort also ends transactions of lower epochs. Result: whether the marker is new."""
+    """Apply a transaction marker to all groups of this partition, committing or dropping pending offsets.
+
+    An abort also ends the producer's transactions of lower epochs. The result is True if the marker was not
+    applied before.
+    """
 
     type = 4
     producer_id: int
@@ -340,7 +363,7 @@ class EndOffsets(CommandStruct, frozen=True):
 
 
 class EndNumbered(EndOffsets, frozen=True):
-    """The same for a producer that keeps its epoch over several transactions."""
+    """Apply the marker of a transaction whose producer keeps its epoch across transactions."""
 
     version = 2
     needs_level = 2
@@ -348,7 +371,7 @@ class EndNumbered(EndOffsets, frozen=True):
 
 
 class RemoveOffsets(CommandStruct, frozen=True):
-    """Delete committed offsets. Result: how many existed."""
+    """Delete committed offsets. The result is the number of offsets that existed."""
 
     type = 5
     group_id: str
@@ -363,7 +386,7 @@ class DeleteGroup(CommandStruct, frozen=True):
 
 
 class ExpireProducers(CommandStruct, frozen=True):
-    """Forget transactions that ended at a leader time below ``before_ms``. Result: how many."""
+    """Forget transactions that ended before log time ``before_ms``. The result is how many were forgotten."""
 
     type = 7
     before_ms: int
@@ -380,7 +403,7 @@ class PutClassicGroup(CommandStruct, frozen=True):
 
 
 class BecomeClassicGroup(PutClassicGroup, frozen=True):
-    """The same for a group in which only guests are left: they are its classic members."""
+    """Convert a mixed group back to a classic group, once only classic members are left."""
 
     version = 2
     needs_level = 4
@@ -424,14 +447,14 @@ class _Snapshot(SnapshotStruct, frozen=True):
     offsets: list[tuple[str, list[tuple[bytes, int, Offset]]]]
     pending: list[tuple[int, int, list[tuple[str, bytes, int, Offset]]]]
     ended: list[tuple[int, Ended]]
-    """In the order of time. The order is part of the state: it decides which one is evicted."""
+    """The ended transactions, oldest first. The order is part of the state, because it decides eviction."""
 
 
 class _ClassicSnapshot(_Snapshot, frozen=True):
     classic: list[tuple[str, ClassicGroup]]
     static: list[tuple[str, dict[str, StaticMember]]]
     numbers: tuple[tuple[int, int], ...] = ()
-    """(producer id, number) of the transactions in ``pending`` whose number is not 0."""
+    """The (producer id, transaction number) of each entry in ``pending`` whose number is not 0."""
 
 
 class _MixedSnapshot(_ClassicSnapshot, frozen=True):
@@ -439,18 +462,21 @@ class _MixedSnapshot(_ClassicSnapshot, frozen=True):
 
 
 class GroupsState:
-    """The groups of a partition after the entry at ``applied_index``.
+    """The consumer groups of one ``__groups`` partition, as of the entry at ``applied_index``.
 
-    ``groups`` maps group id to Group, and ``classic`` to the ClassicGroup if there is one. ``offsets`` maps
-    group id to its offsets by (topic id, partition), ``static`` to its static members by instance id, and
-    ``guests`` to its guests by member id, for groups that have any. ``pending`` and ``ended`` are by producer
-    id. The values in these dicts are immutable.
+    ``groups`` maps each group id to its Group, and ``classic`` maps it to its ClassicGroup, if any. Three
+    more dicts are keyed by group id and omit groups that have nothing to store: ``offsets`` (by topic id and
+    partition), ``static`` (static members by instance id) and ``guests`` (the classic members of a mixed
+    group, by member id). ``pending`` and ``ended`` are keyed by producer id. The values in these dicts are
+    immutable.
     """
 
     codec: ClassVar[CommandCodec[Command]] = CODEC
     PRODUCERS_MAX: ClassVar[int] = 100_000
-    """If more ended transactions are remembered, the oldest is forgotten. This number is part of the state
-    machine: changing it needs a new feature level."""
+    """The maximum number of ended transactions to remember. Beyond that, the oldest is forgotten.
+
+    This number is part of the state machine, so changing it needs a new feature level.
+    """
 
     __slots__ = (
         "applied_index",
@@ -467,11 +493,13 @@ class GroupsState:
     def __init__(self) -> None:
         self.applied_index = 0
         self.epoch_floor = 0
-        """The highest epoch of deleted groups. New groups begin above it, so a group that is deleted and
-        created again does not reuse epochs."""
+        """The highest epoch of any deleted group.
+
+        New groups start above it, so a group that is deleted and recreated does not reuse epochs.
+        """
         self.groups: dict[str, Group] = {}
         self.classic: dict[str, ClassicGroup] = {}
-        """Also of groups whose last member has left: that says which protocol they spoke."""
+        """The classic groups by id. An empty group keeps its entry, which records the protocol it used."""
         self.static: dict[str, dict[str, StaticMember]] = {}
         self.guests: dict[str, dict[str, Protocols]] = {}
         self.offsets: dict[str, dict[Key, Offset]] = {}
@@ -481,10 +509,10 @@ class GroupsState:
     # -- look up ---------------------------------------------------------------------------------------------
 
     def group(self, group_id: str) -> Group:
-        """The group of that name.
+        """Return the group with this id.
 
         Raises:
-            UnknownGroup: it does not exist.
+            UnknownGroup: The group does not exist.
         """
         found = self.groups.get(group_id)
         if found is None:
@@ -492,14 +520,14 @@ class GroupsState:
         return found
 
     def members(self, group_id: str) -> Collection[str]:
-        """The ids of a group's members, of whichever kind. Empty if there is no such group."""
+        """Return the ids of a group's members, for either protocol. An unknown group has none."""
         group, classic = self.groups.get(group_id), self.classic.get(group_id)
         if classic is not None and classic.members:
             return classic.members.keys()
         return group.members.keys() if group is not None else ()
 
     def pending_keys(self, group_id: str) -> set[Key]:
-        """The partitions for which an open transaction has offsets of this group."""
+        """Return the partitions for which open transactions have pending offsets in this group."""
         return {
             (topic_id, partition)
             for pending in self.pending.values()
@@ -510,8 +538,10 @@ class GroupsState:
     # -- decide (leader, on its staged state) ----------------------------------------------------------------
 
     def check(self, command: Command) -> RaftlogError | None:
-        """The error with which the command would be refused in this state, or None. The leader checks before
-        it proposes."""
+        """Return the error that would reject the command in this state, or None if it is valid.
+
+        The leader calls this before it proposes a command.
+        """
         if isinstance(command, StageOffsets):
             return self._check_stage(command)
         if isinstance(command, EndOffsets):
@@ -524,7 +554,7 @@ class GroupsState:
         return None
 
     def is_ended(self, command: EndOffsets) -> bool:
-        """Whether this marker was already applied."""
+        """Return True if this transaction marker was already applied."""
         ended = self.ended.get(command.producer_id)
         return ended is not None and _place_of(ended) == _place_of(command) and ended.commit == command.commit
 
@@ -579,14 +609,14 @@ class GroupsState:
     # -- apply (every replica) -------------------------------------------------------------------------------
 
     def apply(self, entry: Entry) -> object:
-        """Apply the entry after ``applied_index``.
+        """Apply the entry that follows ``applied_index``.
 
         Returns:
-            A command's result (see the commands), or the RaftlogError if it is refused and the state is
-            unchanged; None for other entries.
+            The command's result (see the command classes), or a RaftlogError if the command is rejected,
+            which leaves the state unchanged. Entries without a command return None.
 
         Raises:
-            ApplyMismatch, UnknownCommand: the replica must halt; the state is unchanged.
+            ApplyMismatch, UnknownCommand: The replica must halt. The state is unchanged.
         """
         command = CODEC.command_of(entry, self.applied_index)
         result = None if command is None else self._apply_command(command, entry)
@@ -696,7 +726,7 @@ class GroupsState:
     def _end(self, command: EndOffsets, time_ms: int) -> bool:
         producer_id = command.producer_id
         is_new = not self.is_ended(command)
-        # an abort with the epoch that fences a producer also ends the transaction of the epoch below
+        # An abort that fences the producer has a higher epoch, and also ends the older epoch's transaction.
         pending = self.pending.pop(producer_id, None)
         if pending is not None and command.commit:
             for (group_id, topic_id, partition), new in pending.offsets.items():
@@ -704,7 +734,7 @@ class GroupsState:
                 known = offsets.get((topic_id, partition))
                 if known is None or known.index < new.index:
                     offsets[topic_id, partition] = msgspec.structs.replace(new, time_ms=time_ms)
-        # removed and inserted again, so that it moves to the end of the order
+        # Remove and reinsert the entry, to move it to the end of the eviction order.
         if self.ended.pop(producer_id, None) is None and len(self.ended) >= self.PRODUCERS_MAX:
             del self.ended[next(iter(self.ended))]
         epoch, number = _place_of(command)
@@ -780,7 +810,7 @@ class GroupsState:
     # -- copies ----------------------------------------------------------------------------------------------
 
     def copy(self) -> GroupsState:
-        """An independent copy. It is cheap, because the values of the dicts are immutable."""
+        """Return an independent copy. This is cheap, because the values in the dicts are immutable."""
         copied = type(self)()
         copied.applied_index = self.applied_index
         copied.epoch_floor = self.epoch_floor
@@ -794,7 +824,7 @@ class GroupsState:
         return copied
 
     def snapshot(self) -> bytes:
-        """The whole state, for :meth:`restore`."""
+        """Encode the whole state for :meth:`restore`."""
         state = dict[str, Any](
             applied_index=self.applied_index,
             epoch_floor=self.epoch_floor,
@@ -826,7 +856,7 @@ class GroupsState:
         """Restore the state that :meth:`snapshot` encoded.
 
         Raises:
-            UnknownSnapshot: the data have another version, or are no snapshot of this state machine.
+            UnknownSnapshot: The data has an unknown version, or is not a snapshot of this state machine.
         """
         newer = {
             _CLASSIC_SNAPSHOT_VERSION: _ClassicSnapshot,
@@ -862,7 +892,7 @@ class GroupsState:
 
 
 def _place_of(transaction: Pending | Ended | StageOffsets | EndOffsets | None) -> tuple[int, int]:
-    """(epoch, number) of a transaction, by which those of one producer follow each other; -1 for None."""
+    """Return (epoch, number), which orders a producer's transactions. None sorts before all of them."""
     if transaction is None:
         return -1, 0
     return transaction.epoch, getattr(transaction, "number", 0)

@@ -1,10 +1,10 @@
-"""The state machine of the metadata group: brokers, topics, the replicas of partitions, who may do what, and
-the cluster's counters.
+"""The state machine of the metadata group: brokers, topics, replica assignments, access rules and id
+counters.
 
-Every broker has a replica of this state, so it can answer clients and determine which partitions it hosts
-without asking other brokers. A command that cannot be applied is *refused*: apply returns an error, the same
-on every replica, and changes nothing. Names and settings are checked when a request arrives, not here:
-releases may differ in these rules, but not in the state.
+Every broker has a replica of this state, so it can answer clients and work out which partitions it hosts
+without asking other brokers. An invalid command is *rejected*: ``apply`` returns the same error on every
+replica and changes nothing. Topic names and settings are validated when a request arrives, not here, because
+releases may differ in those rules but must agree on the state.
 """
 
 from __future__ import annotations
@@ -71,25 +71,31 @@ from raftlog.state.metadata_commands import (
 )
 
 METADATA_TOPIC_ID: Final = bytes(16)
-"""The metadata group has the id that no topic has."""
+"""The topic id of the metadata group: all zeros, which no real topic has."""
 FIRST_REPLICA_ID: Final = 1000
-"""Lower ids are those of the metadata group's founding replicas."""
+"""The first replica id to allocate. Lower ids are reserved for the metadata group's initial replicas."""
 FEATURE_LEVEL_MAX: Final = 7
-"""The highest feature level of this release. Level 2 has settings of topics that change, and classic groups.
-Level 3 has users, ACLs and quotas. With level 4 groups change their protocol while they have members.
-Level 5 has archives, level 6 queues of tasks, and level 7 schedules, and an archive can move."""
+"""The highest feature level that this release supports.
+
+Level 2 adds changeable topic settings and classic groups. Level 3 adds users, ACLs and quotas. Level 4 lets a
+group switch protocols while it has members. Level 5 adds archives, and level 6 task queues. Level 7 adds
+schedules and moving the archive.
+"""
 PRODUCER_ID_BLOCK_MAX: Final = 1_000_000
 GROUPS_WITH_SETTINGS_MAX: Final = 10_000
 DELETIONS_KEPT: Final = 1000
 _SNAPSHOT_VERSION: Final = 2
 _SECURED_SNAPSHOT_VERSION: Final = 3
-"""With users and what belongs to them. They need feature level 3, so below it snapshots are of version 2."""
+"""The snapshot version that adds security settings, users, ACLs and quotas.
+
+These need feature level 3, so snapshots below that level have version 2.
+"""
 _ARCHIVED_SNAPSHOT_VERSION: Final = 4
-"""With the archive, which needs feature level 5."""
+"""The snapshot version that adds the archive URL, which needs feature level 5."""
 _GROUPED_SNAPSHOT_VERSION: Final = 5
-"""With settings of groups, which need feature level 6."""
+"""The snapshot version that adds group settings, which need feature level 6."""
 _GAPS_SNAPSHOT_VERSION: Final = 6
-"""With the gaps of topics."""
+"""The snapshot version that adds the offset gaps of topics (``MetadataState.gaps``)."""
 GAPS_LEVEL: Final = 7
 
 
@@ -131,11 +137,11 @@ _Apply: TypeAlias = Callable[..., object]
 
 
 class MetadataState:
-    """The metadata after the entry at ``applied_index``.
+    """The cluster metadata as of the entry at ``applied_index``.
 
-    ``brokers`` maps broker id to Broker and ``topics`` name to Topic, both in order of creation. The values
-    of the dicts are immutable. ``access_revision`` changes with ``security``, ``users``, ``acls`` and
-    ``quotas``. ``deletions`` has the topics that were deleted last, and is no part of snapshots.
+    ``brokers`` maps broker ids to Brokers and ``topics`` maps names to Topics, both in order of creation. The
+    values in the dicts are immutable. ``access_revision`` changes whenever ``security``, ``users``, ``acls``
+    or ``quotas`` do. ``deletions`` holds the most recently deleted topics, and is not included in snapshots.
     """
 
     codec: ClassVar[CommandCodec[Command]] = CODEC
@@ -170,10 +176,10 @@ class MetadataState:
         self.applied_index = 0
         self.cluster_id = ""
         self.founders: tuple[tuple[int, int], ...] = ()
-        """(broker id, replica id) of the metadata group's first configuration."""
+        """The (broker id, replica id) pairs of the metadata group's initial configuration."""
         self.next_broker_id = 0
         self.removed: dict[int, int] = {}
-        """Removed brokers -> their replicas of the metadata group. Their ids are not used again."""
+        """The metadata replica id of each removed broker, by broker id. Broker ids are never reused."""
         self.next_replica_id = FIRST_REPLICA_ID
         self.next_producer_id = 0
         self.controller_epoch = 0
@@ -182,41 +188,46 @@ class MetadataState:
         self.topics: dict[str, Topic] = {}
         self._topics_by_id: dict[bytes, Topic] = {}
         self.gaps: dict[bytes, int] = {}
-        """Topic id -> with how many gaps of offsets a partition begins that is added to it. The cluster has
-        lost all disks, and with them perhaps a partition of that number."""
+        """For each topic id, the number of offset gaps that a newly added partition starts with.
+
+        When a cluster is restored after losing all its disks, a partition with the same number may have
+        existed and been lost. The gaps keep the new partition from reusing its offsets.
+        """
         self.deletion_revision = 0
-        """The applied index of the last deletion of a topic."""
+        """The log index of the most recent topic deletion."""
         self.deletions: dict[bytes, tuple[int, Topic]] = {}
-        """Topic id -> (index of its deletion, what it was), of the last ``DELETIONS_KEPT`` topics that were
-        deleted since this state was restored."""
+        """Recently deleted topics, as topic id -> (log index of the deletion, topic).
+
+        This holds the last ``DELETIONS_KEPT`` deletions since the state was restored from a snapshot.
+        """
         self.access_revision = 0
-        """The applied index of the last change of what follows."""
+        """The log index of the last change to ``security``, ``users``, ``acls`` or ``quotas``."""
         self.security: dict[str, Any] = {}
-        """Settings that were set explicitly."""
+        """The security settings that were set explicitly."""
         self.users: dict[str, User] = {}
         self.acls: dict[Acl, None] = {}
-        """A set in order of creation."""
+        """The ACLs in order of creation. The dict serves as an ordered set."""
         self.quotas: dict[QuotaKey, dict[str, float]] = {}
         self.archive = ""
-        """URL of the folder to which older records go; empty: nowhere."""
+        """The URL of the folder in which older records are archived. Empty if there is no archive."""
         self.group_settings: dict[str, dict[str, str]] = {}
-        """Group -> its settings, under Kafka's names."""
+        """The settings of each group, under Kafka's setting names."""
 
     # -- look up ---------------------------------------------------------------------------------------------
 
     def topic(self, name: str) -> Topic:
-        """The topic of that name; raises UnknownTopic if there is none."""
+        """Return the topic with this name, or raise UnknownTopic."""
         found = self.topics.get(name)
         if found is None:
             raise UnknownTopic(f"no topic {name!r}", topic=name)
         return found
 
     def topic_by_id(self, topic_id: bytes) -> Topic | None:
-        """The topic of that id, or None if it was never created or is deleted."""
+        """Return the topic with this id, or None if it never existed or was deleted."""
         return self._topics_by_id.get(topic_id)
 
     def partition(self, topic_id: bytes, index: int) -> Partition:
-        """A partition's record.
+        """Return the replica assignment of one partition.
 
         Raises:
             UnknownTopic, UnknownPartition.
@@ -233,12 +244,14 @@ class MetadataState:
         return topic.partitions[index]
 
     def saved_topics(self) -> tuple[str, ...]:
-        """Names of the topics whose records are acknowledged when the archive has them."""
+        """Return the names of the topics whose records are acknowledged only once they are archived."""
         return tuple(name for name, topic in self.topics.items() if topic.config.get("flush") == "archive")
 
     def replicas_on(self, broker_id: int) -> Iterator[tuple[Topic, int, int]]:
-        """(topic, partition, replica id) of all replicas that a broker has: wanted ones, and leaving ones
-        until they have left their group."""
+        """Yield (topic, partition index, replica id) for each of a broker's replicas.
+
+        Leaving replicas are included until they have left their Raft group.
+        """
         for topic in self.topics.values():
             for index, partition in enumerate(topic.partitions):
                 for replica_id, holder in partition.members:
@@ -248,11 +261,14 @@ class MetadataState:
     # -- decide (leader, on its staged state) ----------------------------------------------------------------
 
     def check(self, command: Command) -> RaftlogError | None:
-        """The error with which the command would be refused in this state, or None. The leader checks before
-        it proposes."""
+        """Return the error that would reject the command in this state, or None if it is valid.
+
+        The leader calls this before it proposes a command.
+        """
         refusal = self._refusal(command)
         if refusal is None and isinstance(command, SetFeatureLevel) and command.level > self.level_max:
-            # not in _refusal: a newer release would apply it, so replicas of this release must halt there
+            # This check is not in _refusal, which also runs on apply. A newer release would apply the
+            # command, so a replica of this release must halt at it rather than reject it.
             return ConfigError(
                 f"feature level {command.level} needs a newer release: this one has {self.level_max}"
             )
@@ -274,14 +290,14 @@ class MetadataState:
     # -- apply (every replica) -------------------------------------------------------------------------------
 
     def apply(self, entry: Entry) -> object:
-        """Apply the entry after ``applied_index``.
+        """Apply the entry that follows ``applied_index``.
 
         Returns:
-            A command's result (see the commands), or the RaftlogError if it is refused and the state is
-            unchanged; None for other entries.
+            The command's result (see the command classes), or a RaftlogError if the command is rejected,
+            which leaves the state unchanged. Entries without a command return None.
 
         Raises:
-            ApplyMismatch, UnknownCommand: the replica must halt; the state is unchanged.
+            ApplyMismatch, UnknownCommand: The replica must halt. The state is unchanged.
         """
         command = self.codec.command_of(entry, self.applied_index)
         result = None if command is None else self._apply_command(command)
@@ -689,7 +705,7 @@ class MetadataState:
     # -- copies ----------------------------------------------------------------------------------------------
 
     def copy(self) -> MetadataState:
-        """An independent copy. It is cheap, because the values of the dicts are immutable."""
+        """Return an independent copy. This is cheap, because the values in the dicts are immutable."""
         copied = type(self)()
         for name in self.__slots__:
             value = getattr(self, name)
@@ -697,7 +713,7 @@ class MetadataState:
         return copied
 
     def snapshot(self) -> bytes:
-        """The whole state, for :meth:`restore`."""
+        """Encode the whole state for :meth:`restore`."""
         state = (
             self.applied_index,
             self.cluster_id,
@@ -739,7 +755,7 @@ class MetadataState:
         """Restore the state that :meth:`snapshot` encoded.
 
         Raises:
-            UnknownSnapshot: the data have another version, or are no snapshot of this state machine.
+            UnknownSnapshot: The data has an unknown version, or is not a snapshot of this state machine.
         """
         newer: dict[int, type[_Snapshot]] = {
             _SECURED_SNAPSHOT_VERSION: _SecuredSnapshot,

@@ -1,6 +1,6 @@
 """The commands of the metadata group, and their results.
 
-Types and layouts are on disk and never change (see ``raftlog.state.command``).
+Their type numbers and layouts are stored on disk and must never change (see ``raftlog.state.command``).
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ from raftlog.state.image import Broker, Partition, Topic
 
 
 class FoundCluster(CommandStruct, frozen=True):
-    """Give the cluster its id, and the feature level of the release that founds it. Happens once.
+    """Bootstrap the cluster: set its id, and the feature level of the release that starts it. Applied once.
 
-    ``members``: (broker id, replica id) of the metadata group's first configuration, in order."""
+    ``members`` lists the (broker id, replica id) pairs of the metadata group's initial configuration, in
+    order.
+    """
 
     type = 1
     result = str
@@ -28,7 +30,7 @@ class FoundCluster(CommandStruct, frozen=True):
 
 
 class RegisterBroker(CommandStruct, frozen=True):
-    """Register a founding broker, or update a broker that moved to another node or runs another release."""
+    """Register one of the initial brokers, or update a broker whose node or release has changed."""
 
     type = 2
     broker_id: int
@@ -40,8 +42,11 @@ class RegisterBroker(CommandStruct, frozen=True):
 
 
 class CreateTopic(CommandStruct, frozen=True):
-    """Create a topic. ``assignment``: for each partition the broker ids, the preferred leader first. Applying
-    it allocates the replica ids. ``replication``: see Topic. Result: the Topic."""
+    """Create a topic and allocate its replica ids. The result is the Topic.
+
+    ``assignment`` lists the broker ids of each partition, with the preferred leader first. ``replication`` is
+    the replication factor, as in Topic.
+    """
 
     type = 3
     result = Topic
@@ -60,7 +65,7 @@ class DeleteTopic(CommandStruct, frozen=True):
 
 
 class AllocateProducerIds(CommandStruct, frozen=True):
-    """Allocate a block of producer ids. Result: the first of ``count`` new ids."""
+    """Allocate a block of ``count`` producer ids. The result is the first id."""
 
     type = 5
     result = int
@@ -68,15 +73,16 @@ class AllocateProducerIds(CommandStruct, frozen=True):
 
 
 class TakeControl(CommandStruct, frozen=True):
-    """Become the controller. Result: the new controller's epoch. Commands of earlier controllers are refused
-    from now on."""
+    """Make the sender the controller, and fence earlier controllers. The result is the new controller
+    epoch.
+    """
 
     type = 6
     result = int
 
 
 class RemoveBroker(CommandStruct, frozen=True):
-    """Remove a broker that has no replicas any more. Sent by the controller."""
+    """Remove a broker that no longer holds any replicas. Sent by the controller."""
 
     type = 7
     controller_epoch: int
@@ -84,8 +90,11 @@ class RemoveBroker(CommandStruct, frozen=True):
 
 
 class SetFeatureLevel(CommandStruct, frozen=True):
-    """Raise the feature level: leaders may then propose commands of this level. Every broker must run a
-    release that knows them. The level is never lowered. Sent by the controller."""
+    """Raise the feature level, which allows leaders to propose commands of that level. Sent by the
+    controller.
+
+    Every broker must run a release that supports the level. The level is never lowered.
+    """
 
     type = 8
     result = int
@@ -94,9 +103,11 @@ class SetFeatureLevel(CommandStruct, frozen=True):
 
 
 class AlterPartition(CommandStruct, frozen=True):
-    """Change the wanted replicas of a partition. Sent by the controller. Result: the Partition.
+    """Change the wanted replicas of a partition. Sent by the controller. The result is the Partition.
 
-    ``replicas``: (broker id, replica id) each, the preferred leader first; replica id 0 for a new one."""
+    ``replicas`` lists (broker id, replica id) pairs, with the preferred leader first. A replica id of 0
+    requests a new replica.
+    """
 
     type = 9
     result = Partition
@@ -107,8 +118,10 @@ class AlterPartition(CommandStruct, frozen=True):
 
 
 class ReplaceReplica(CommandStruct, frozen=True):
-    """Replace a replica that is lost for good by a new one on the same broker. Sent by that broker, not by
-    the controller, because only the replica's id changes. Result: the new replica id."""
+    """Replace a permanently lost replica with a new one on the same broker. The result is the new replica id.
+
+    The broker sends this itself instead of the controller, because only the replica id changes.
+    """
 
     type = 10
     result = int
@@ -118,20 +131,24 @@ class ReplaceReplica(CommandStruct, frozen=True):
 
 
 class CompletePartition(CommandStruct, frozen=True):
-    """Report that the group's committed configuration is the wanted one. Sent by the group's leader. Result:
-    the Partition, without ``leaving`` replicas."""
+    """Report that a partition's committed Raft configuration matches its wanted replicas.
+
+    Sent by the partition's leader. The result is the Partition, without ``leaving`` replicas.
+    """
 
     type = 11
     result = Partition
     topic_id: bytes
     partition: int
     assignment: int
-    """The version of the Partition whose wanted replicas the configuration has."""
+    """The ``Partition.version`` whose wanted replicas the Raft configuration now matches."""
 
 
 class AddBroker(CommandStruct, frozen=True):
-    """Add a broker for a new data directory. Repeated with the same disk id, it returns the same broker.
-    Result: (the Broker, the members of the metadata group's first configuration)."""
+    """Add a broker for a new data directory. A retry with the same disk id returns the same broker.
+
+    The result is the Broker and the members of the metadata group's initial configuration.
+    """
 
     type = 12
     result = tuple[Broker, tuple[tuple[int, int], ...]]
@@ -142,9 +159,11 @@ class AddBroker(CommandStruct, frozen=True):
 
 
 class AddPartitions(CommandStruct, frozen=True):
-    """Add partitions to a topic. ``first``: the number of the first new partition, which is the current
-    number of partitions, so a repeated command is refused. ``assignment``: as in CreateTopic. Result: the
-    Topic."""
+    """Add partitions to a topic. The result is the Topic.
+
+    ``first`` is the index of the first new partition. It must equal the current partition count, so a
+    repeated command is rejected. ``assignment`` is as in CreateTopic.
+    """
 
     type = 13
     result = Topic
@@ -154,7 +173,7 @@ class AddPartitions(CommandStruct, frozen=True):
 
 
 class SetReplication(CommandStruct, frozen=True):
-    """Set the replication factor of a topic, which the controller then carries out. Result: the Topic."""
+    """Set a topic's replication factor, which the controller then implements. The result is the Topic."""
 
     type = 14
     result = Topic
@@ -163,7 +182,9 @@ class SetReplication(CommandStruct, frozen=True):
 
 
 class SetDraining(CommandStruct, frozen=True):
-    """Mark a broker as draining, because its node is about to leave, or undo that. Result: the Broker."""
+    """Mark a broker as draining because its node is about to leave, or undo that. The result is the
+    Broker.
+    """
 
     type = 15
     result = Broker
@@ -172,8 +193,7 @@ class SetDraining(CommandStruct, frozen=True):
 
 
 class SetTopicConfig(CommandStruct, frozen=True):
-    """Replace the settings of a topic. ``config``: all that are set explicitly from now on. Result: the
-    Topic."""
+    """Replace all explicit settings of a topic with ``config``. The result is the Topic."""
 
     type = 16
     needs_level = 2
@@ -183,7 +203,7 @@ class SetTopicConfig(CommandStruct, frozen=True):
 
 
 class SetSecurity(CommandStruct, frozen=True):
-    """Replace the cluster's security settings. ``config``: all that are set explicitly from now on."""
+    """Replace all explicit security settings of the cluster with ``config``."""
 
     type = 17
     needs_level = 3
@@ -191,7 +211,7 @@ class SetSecurity(CommandStruct, frozen=True):
 
 
 class PutUser(CommandStruct, frozen=True):
-    """Create a user, or give an existing one other passwords."""
+    """Create a user, or replace an existing user's passwords."""
 
     type = 18
     needs_level = 3
@@ -199,7 +219,7 @@ class PutUser(CommandStruct, frozen=True):
 
 
 class DropUser(CommandStruct, frozen=True):
-    """Remove a user. What ACLs say about it stays."""
+    """Remove a user. ACLs that mention the user are kept."""
 
     type = 19
     needs_level = 3
@@ -207,7 +227,9 @@ class DropUser(CommandStruct, frozen=True):
 
 
 class ChangeAcls(CommandStruct, frozen=True):
-    """Remove ACLs, and then add others. Those that are there, or not there, already are no error."""
+    """Remove some ACLs and then add others. Removing a missing ACL or adding an existing one is not an
+    error.
+    """
 
     type = 20
     needs_level = 3
@@ -216,8 +238,12 @@ class ChangeAcls(CommandStruct, frozen=True):
 
 
 class SetQuota(CommandStruct, frozen=True):
-    """Set the limits of a user, of a client id, or of both together. An empty text stands for every one that
-    has no limits of its own, None for: whatever it is. ``limits``: by Kafka's names; none removes them."""
+    """Set the quota of a user, a client id, or a combination of both.
+
+    For ``user`` and ``client_id``, an empty string sets the default for all that have no quota of their own,
+    and None means that the quota does not depend on that field. ``limits`` uses Kafka's quota names. An empty
+    dict removes the quota.
+    """
 
     type = 21
     needs_level = 3
@@ -227,7 +253,10 @@ class SetQuota(CommandStruct, frozen=True):
 
 
 class SetArchive(CommandStruct, frozen=True):
-    """Let older records go to this folder of an object store. Only :class:`MoveArchive` changes it."""
+    """Set the object store folder in which older records are archived.
+
+    Once it is set, only :class:`MoveArchive` can change it.
+    """
 
     type = 22
     needs_level = 5
@@ -235,7 +264,10 @@ class SetArchive(CommandStruct, frozen=True):
 
 
 class ChangeGroupSettings(CommandStruct, frozen=True):
-    """Change settings of a group, under Kafka's names; None: the default. Result: the applied index."""
+    """Change a group's settings, which use Kafka's names. A value of None restores the default.
+
+    The result is the log index of this command.
+    """
 
     type = 23
     needs_level = 6
@@ -245,14 +277,16 @@ class ChangeGroupSettings(CommandStruct, frozen=True):
 
 
 class MoveArchive(CommandStruct, frozen=True):
-    """Go on with the archive at this URL; empty: without one."""
+    """Switch to the archive at this URL, or to no archive if the URL is empty."""
 
     type = 24
     needs_level = 7
     url: str
 
     def refusal(self, saved_topics: Sequence[str]) -> ConfigError | None:
-        """The error if these topics, which have ``flush="archive"``, would acknowledge nothing any more."""
+        """Return an error if this removes the archive while ``saved_topics`` need it to acknowledge
+        records.
+        """
         if self.url or not saved_topics:
             return None
         return ConfigError(
@@ -316,4 +350,4 @@ COMMANDS: Final[tuple[type[Command], ...]] = (
 )
 
 CODEC: Final[CommandCodec[Command]] = CommandCodec("metadata", *COMMANDS)
-"""Encodes commands for entries of kind COMMAND and for MetadataCommandRequest."""
+"""Encodes metadata commands, both for log entries and for MetadataCommandRequest."""

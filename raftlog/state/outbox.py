@@ -1,7 +1,8 @@
-"""Results of tasks that are committed with their ends, and on their way to the topic of results.
+"""The outbox of task results that are committed but not yet written to the results topic.
 
-Each has its place in the sequence of one producer, the *writer*. By that the topic knows a result that two
-leaders have sent (``raftlog/broker/partitions/result_writer.py``).
+A result is committed in the same command that finishes its task. Each result has a fixed sequence number of
+one idempotent producer, the *writer*. The results topic can therefore drop the duplicate if two leaders send
+the same result (``raftlog/broker/partitions/result_writer.py``).
 """
 
 from __future__ import annotations
@@ -14,15 +15,17 @@ import msgspec
 from raftlog.state.command import CommandStruct
 
 Result: TypeAlias = tuple[int, bytes]
-"""The offset of a task, and what it has come to."""
+"""A task's offset and its serialised result."""
 NO_WRITER: Final = -1
 _RESULT_BYTES: Final = 100
-"""What a result costs beside its value."""
+"""The estimated overhead of one result in bytes, in addition to its value."""
 
 
 class ResultsWritten(CommandStruct, frozen=True):
-    """The first ``count`` results are in their topic. If ``writer`` is another one than before, the others
-    are numbered from 0 on."""
+    """Remove the first ``count`` results from the outbox, because they are now in the results topic.
+
+    If ``writer`` is a new producer id, the remaining results are renumbered from sequence 0.
+    """
 
     type = 13
     needs_level = 7
@@ -31,7 +34,7 @@ class ResultsWritten(CommandStruct, frozen=True):
 
 
 class OutboxRow(msgspec.Struct, frozen=True, array_like=True):
-    """An outbox in a snapshot."""
+    """The form in which an outbox is stored in a snapshot."""
 
     writer: int
     sequence: int
@@ -39,36 +42,36 @@ class OutboxRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Outbox:
-    """The results of one partition, of whichever queue, in the order in which their tasks ended."""
+    """The unwritten task results of all queues of one partition, in the order in which the tasks ended."""
 
     __slots__ = ("results", "sequence", "size", "writer")
 
     def __init__(self, row: OutboxRow | None = None) -> None:
         self.writer = NO_WRITER if row is None else row.writer
         self.sequence = 0 if row is None else row.sequence
-        """That of the first result."""
+        """The producer sequence number of the first result in the outbox."""
         self.results: list[Result] = []
         self.size = 0
-        """About how many bytes they take."""
+        """The approximate size of all results, in bytes."""
         self.add(() if row is None else row.results)
 
     def __bool__(self) -> bool:
-        """Whether it was ever used."""
+        """Return True if the outbox has ever been used."""
         return self.writer != NO_WRITER or bool(self.results)
 
     def add(self, results: Iterable[Result]) -> None:
-        """Tasks have ended with these."""
+        """Append the results of tasks that have just finished."""
         for result in results:
             self.results.append(result)
             self.size += len(result[1]) + _RESULT_BYTES
 
     def apply(self, command: ResultsWritten) -> None:
-        """Forget what is written."""
+        """Drop the results that have been written to the results topic."""
         self.size -= sum(len(value) + _RESULT_BYTES for _, value in self.results[: command.count])
         del self.results[: command.count]
         self.sequence = self.sequence + command.count if command.writer == self.writer else 0
         self.writer = command.writer
 
     def row(self) -> OutboxRow:
-        """The outbox for a snapshot, or for a copy."""
+        """Return the outbox in immutable form, for a snapshot or a copy."""
         return OutboxRow(self.writer, self.sequence, tuple(self.results))

@@ -1,14 +1,15 @@
-"""The state machine of a topic's partition: the start and end of its log, the last batches of its producers,
-its open transactions, its queues of tasks and schedules, and the volumes with its older records if the topic
-is compacted.
+"""The state machine of a topic partition.
 
-A transaction is open here from its first batch to its marker. Readers of committed records read up to the
-*last stable offset*, where the first open transaction begins. Below it every transaction has ended, and
-:meth:`PartitionState.aborted_in` returns the aborted ones.
+The state consists of the log's start and end offsets, each producer's last batches, the open transactions,
+the task queues and schedules, and the volumes (compacted or archived segment files) that hold older records.
 
-The leader calls ``check`` on its staged state before it appends a batch. Every replica repeats the check when
-it applies the entry, and halts if the result differs: one replica out of service is better than two different
-logs.
+A transaction is open in a partition from its first batch until its marker. ``read_committed`` consumers read
+up to the *last stable offset*, where the first open transaction begins. Below it, every transaction has
+ended, and :meth:`PartitionState.aborted_in` returns the aborted ones.
+
+Before the leader appends a batch, it calls ``check`` on its staged state, which includes uncommitted entries.
+Every replica repeats the check when it applies the entry, and halts if the result differs. One replica out of
+service is better than two diverging logs.
 """
 
 from __future__ import annotations
@@ -72,13 +73,16 @@ from raftlog.state.schedules import (
 
 _SNAPSHOT_VERSION: Final = 2
 _COMPACTED_SNAPSHOT_VERSION: Final = 3
-"""With volumes. They need feature level 2, so below it snapshots are of version 2."""
+"""The snapshot version that adds volumes (compacted segment files).
+
+These need feature level 2, so snapshots below that level have version 2.
+"""
 _QUEUES_SNAPSHOT_VERSION: Final = 4
-"""With queues, which need feature level 6."""
+"""The snapshot version that adds task queues, which need feature level 6."""
 _RESULTS_SNAPSHOT_VERSION: Final = 5
-"""With an outbox of results, which needs feature level 7."""
+"""The snapshot version that adds the outbox of task results, which needs feature level 7."""
 _SCHEDULES_SNAPSHOT_VERSION: Final = 6
-"""With schedules, which need feature level 7."""
+"""The snapshot version that adds schedules, which need feature level 7."""
 
 
 class SetLogStart(CommandStruct, frozen=True):
@@ -90,16 +94,19 @@ class SetLogStart(CommandStruct, frozen=True):
 
 
 class ExpireProducers(CommandStruct, frozen=True):
-    """Forget producers whose last batch has a leader time below ``before_ms``, except those with an open
-    transaction."""
+    """Forget producers whose last batch is older than log time ``before_ms``, unless a transaction is
+    open.
+    """
 
     type = 2
     before_ms: int
 
 
 class ResumeProducer(CommandStruct, frozen=True):
-    """Let a producer that the partition has forgotten continue with ``sequence``. If it is known, this has no
-    effect."""
+    """Let a producer that the partition has forgotten continue at ``sequence``.
+
+    The command has no effect if the producer is still known.
+    """
 
     type = 3
     needs_level = 2
@@ -109,7 +116,7 @@ class ResumeProducer(CommandStruct, frozen=True):
 
 
 class KeepProducers(CommandStruct, frozen=True):
-    """These producers count as used now, if they are known."""
+    """Mark these producers as just used, so that they do not expire. Unknown ids are ignored."""
 
     type = 14
     needs_level = 7
@@ -117,31 +124,40 @@ class KeepProducers(CommandStruct, frozen=True):
 
 
 class SetVolumes(CommandStruct, frozen=True):
-    """The records below the end of these volumes are the ones in them (compaction). Every replica that has
-    the volumes drops what they replace."""
+    """Replace the start of the log with these volumes (compacted segment files), up to their end offset.
+
+    Each replica drops the replaced data once it has the volumes.
+    """
 
     type = 4
     needs_level = 2
     volumes: tuple[Volume, ...]
-    """They follow one another without a gap."""
+    """The volume files, which cover consecutive offset ranges without gaps."""
 
 
 class VolumesOnly(CommandStruct, frozen=True):
-    """Every replica reads the records below ``offset`` from volumes. So no reader gets aborted records there
-    any more, nor the values that compaction has removed. This offset never decreases."""
+    """Record that all replicas now serve the offsets below ``offset`` from volumes (compacted segment files).
+
+    Readers then no longer see aborted records there, or values that compaction has removed. The offset never
+    decreases.
+    """
 
     type = 5
     needs_level = 2
     offset: int
     expired_ms: int
-    """Readers that began before this leader time have read everything below the offsets that were logged
-    before it."""
+    """The log time before which earlier VolumesOnly commands count as expired.
+
+    Readers that started before this time are assumed to have read past the offsets of those commands.
+    """
 
 
 class AdmitProducer(CommandStruct, frozen=True):
-    """Open a transaction of a producer that keeps its epoch over many, where an earlier one has ended. The
-    leader logs this just before the first batch, when the coordinator has confirmed that the partition takes
-    part. ``number``: how many transactions of the epoch have ended before."""
+    """Open the next transaction of a producer that keeps its epoch across transactions.
+
+    The leader logs this just before the transaction's first batch, once the coordinator has confirmed that
+    the partition is enlisted. ``number`` counts the transactions of this epoch that have already ended.
+    """
 
     type = 6
     needs_level = 2
@@ -151,7 +167,7 @@ class AdmitProducer(CommandStruct, frozen=True):
 
 
 class AddVolumes(CommandStruct, frozen=True):
-    """The archive has these volumes, which follow the present ones and replace the log up to their end."""
+    """Append archived volumes (segment files) to the existing ones. They replace the log up to their end."""
 
     type = 7
     needs_level = 5
@@ -206,20 +222,22 @@ def encode_command(command: Command) -> bytes:
 
 
 def decode_command(payload: Buffer) -> Command:
-    """Decode the command in such a payload; raises UnknownCommand if this release does not know it."""
+    """Decode the payload of a COMMAND entry. Raise UnknownCommand if this release does not support it."""
     return _codec.decode(payload)
 
 
 class OpenTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A transaction that has records here, or is about to, but no marker yet. Its epoch is its producer's
-    epoch here."""
+    """A transaction that has written to this partition, or is about to, but has no marker yet.
+
+    Its epoch is the producer's current epoch in this partition.
+    """
 
     epoch: int
     first_offset: int
     start_ms: int
-    """Leader time of its first batch."""
+    """The log time of the transaction's first batch."""
     number: int = 0
-    """How many transactions of this epoch have ended before. Markers of those are ignored."""
+    """The number of earlier transactions in this producer epoch. Their markers are ignored."""
 
 
 class _Snapshot(SnapshotStruct, frozen=True):
@@ -227,8 +245,7 @@ class _Snapshot(SnapshotStruct, frozen=True):
     next_offset: int
     log_start: int
     producers: list[tuple[int, ProducerState]]
-    """In the order of their last use. The order is part of the state: it decides which producer is
-    evicted."""
+    """The producers, least recently used first. The order is part of the state, as it decides eviction."""
     open: list[tuple[int, OpenTransaction]]
     aborted: bytes
 
@@ -253,17 +270,20 @@ class _SchedulesSnapshot(_ResultsSnapshot, frozen=True):
 
 
 class PartitionState:
-    """A partition after the entry at ``applied_index``.
+    """The state of a topic partition as of the entry at ``applied_index``.
 
-    ``producers`` maps producer id to its state, the least recently used first. Leader times never decrease
-    along the log, so this is also the order of ``last_time_ms``. ``open`` maps producer id to its open
-    transaction, in the order of ``first_offset``.
+    ``producers`` maps each producer id to its state, least recently used first. Log time never decreases
+    along the log, so this is also the order of ``last_time_ms``. ``open`` maps producer ids to their open
+    transactions, ordered by ``first_offset``.
     """
 
     PRODUCERS_MAX: ClassVar[int] = 100_000
-    """If there are more, the least recently used producer without an open transaction is evicted. This number
-    is part of the state machine: changing it needs a new feature level, or replicas of two releases would
-    evict different producers."""
+    """The maximum number of producers to remember.
+
+    Beyond that, the least recently used producer without an open transaction is evicted. This number is part
+    of the state machine. Changing it needs a new feature level, or replicas on different releases would evict
+    different producers.
+    """
 
     __slots__ = (
         "aborted",
@@ -290,28 +310,36 @@ class PartitionState:
         self.queues = PartitionQueues()
         self.schedules = PartitionSchedules()
         self.volumes: tuple[Volume, ...] = ()
-        """The volumes above the log start, which replace the log up to their end."""
+        """The volumes (compacted or archived segment files) that replace the log from its start to
+        their end.
+        """
         self.volumes_only: tuple[tuple[int, int], ...] = ()
-        """(offset, leader time from which on all replicas read volumes below it), ascending; see
-        :class:`VolumesOnly`. Only the newest one that has expired is kept of those that have."""
+        """The (offset, log time) of each :class:`VolumesOnly` command, in ascending order.
+
+        Since that time, all replicas serve the records below that offset from volume files. Of the expired
+        pairs, only the newest is kept.
+        """
 
     # -- look up ---------------------------------------------------------------------------------------------
 
     @property
     def last_stable_offset(self) -> int:
-        """Where readers of committed records have to stop: all transactions with a record below it have
-        ended. It never decreases."""
+        """The offset at which ``read_committed`` consumers must stop. It never decreases.
+
+        Every transaction with a record below this offset has ended.
+        """
         for first in self.open.values():
             return max(first.first_offset, self.log_start)
         return self.next_offset
 
     def aborted_in(self, start: int, end: int) -> list[tuple[int, int, int]]:
-        """The aborted batches that a reader of ``[start, end)`` has to skip. ``end`` is at most the last
-        stable offset.
+        """Return the aborted transactions that a reader of ``[start, end)`` must skip.
+
+        ``end`` must not exceed the last stable offset.
 
         Returns:
-            (producer id, first offset, offset of the marker): skip batches of that producer between the two
-            offsets.
+            Tuples of (producer id, first offset, marker offset). The reader skips that producer's batches
+            between the two offsets.
         """
         return [
             (each.producer_id, each.first_offset, each.marker_offset)
@@ -320,18 +348,26 @@ class PartitionState:
 
     @property
     def volumes_only_offset(self) -> int:
-        """Below it all records are read from volumes, and aborted transactions are forgotten."""
+        """The offset below which records are read only from volume files, and aborts are no longer
+        tracked.
+        """
         return self.volumes_only[-1][0] if self.volumes_only else 0
 
     def volumes_only_before(self, time_ms: int) -> int:
-        """The offset below which all replicas read volumes since before this leader time. Tombstones below it
-        may be removed, if all readers that began before that time have got through: none of them has read a
-        value that such a tombstone deletes, and not the tombstone."""
+        """Return the offset below which all replicas were already serving compacted data before ``time_ms``.
+
+        Tombstones below this offset may be removed once all readers that started before that log time have
+        passed it. Later readers never saw the deleted values, so no reader sees a value but misses its
+        tombstone.
+        """
         return max((offset for offset, since_ms in self.volumes_only if since_ms < time_ms), default=0)
 
     def open_transactions(self) -> list[tuple[int, OpenTransaction]]:
-        """(producer id, transaction). The first one determines the last stable offset, unless it only
-        finishes tasks. Those come last."""
+        """Return (producer id, transaction) for each open transaction.
+
+        Transactions with records come first, and the first of them determines the last stable offset.
+        Transactions that only finish tasks come last.
+        """
         found = dict(self.open)
         for producer_id in self.queues.finishing:
             opened = self.transaction(producer_id)
@@ -340,7 +376,9 @@ class PartitionState:
         return list(found.items())
 
     def transaction(self, producer_id: int) -> OpenTransaction | None:
-        """The producer's open transaction, whether it has records here or only finishes tasks."""
+        """Return the producer's open transaction, if any, even if it only finishes tasks and has no
+        records.
+        """
         opened = self.open.get(producer_id)
         if opened is None and (tasks := self.queues.finishing.get(producer_id)) is not None:
             return OpenTransaction(tasks.epoch, self.next_offset, tasks.start_ms)
@@ -352,14 +390,15 @@ class PartitionState:
     # -- decide (leader, on its staged state) ----------------------------------------------------------------
 
     def check(self, header: BatchHeader) -> Duplicate | None:
-        """Decide whether to append a batch whose header was checked.
+        """Decide whether to append a batch whose header has already been validated.
 
         Returns:
-            None to append it at ``next_offset``; a Duplicate if it is in the log already.
+            None if the batch should be appended at ``next_offset``, or a Duplicate if it is already in the
+            log.
 
         Raises:
             UnknownProducer, ProducerFenced, OutOfOrderSequence, DuplicateSequence, TransactionAborted,
-                InvalidTransaction: the batch is refused.
+                InvalidTransaction: The batch is rejected.
         """
         producer_id = header.producer_id
         if producer_id < 0:
@@ -373,7 +412,10 @@ class PartitionState:
     def _check_while_open(
         self, opened: OpenTransaction, known: ProducerState | None, header: BatchHeader
     ) -> Duplicate | None:
-        """Check, in this order: duplicate, open transaction, epoch, sequence."""
+        """Check a batch from a producer that has an open transaction.
+
+        The checks are, in order: duplicate, open transaction, epoch and sequence.
+        """
         assert known is not None, "a producer with an open transaction is never forgotten"
         if header.attributes & TRANSACTIONAL and header.producer_epoch <= opened.epoch:
             return check_sequence(known, header)
@@ -386,14 +428,15 @@ class PartitionState:
         return duplicate
 
     def check_admission(self, header: BatchHeader) -> Duplicate | None:
-        """Decide whether to ask the coordinator about a batch that would open a transaction here.
+        """Decide whether to ask the coordinator about a batch that would open a transaction in this
+        partition.
 
         Returns:
-            None to ask it; a Duplicate if the batch is in the log already.
+            None if the coordinator should be asked, or a Duplicate if the batch is already in the log.
 
         Raises:
-            UnknownProducer, ProducerFenced, OutOfOrderSequence, DuplicateSequence: the batch is refused,
-                whatever the coordinator says.
+            UnknownProducer, ProducerFenced, OutOfOrderSequence, DuplicateSequence: The batch is rejected
+            regardless of the coordinator.
         """
         known = self.producers.get(header.producer_id)
         if known is not None and known.epoch == header.producer_epoch:
@@ -401,8 +444,10 @@ class PartitionState:
         return check_sequence(known, header)
 
     def check_not_aborted(self, header: BatchHeader) -> None:
-        """Raise OutOfOrderSequence if what looks like a duplicate comes after an abort of its producer.
-        A client that has given up on batches may use their numbers again, for other records."""
+        """Raise OutOfOrderSequence if an apparent duplicate arrives after its producer's transaction aborted.
+
+        A client that has given up on some batches may reuse their sequence numbers for other records.
+        """
         known = self.producers.get(header.producer_id)
         if known is not None and known.outcome is Outcome.ABORTED:
             raise OutOfOrderSequence(
@@ -411,21 +456,23 @@ class PartitionState:
             )
 
     def check_marker(self, marker: Marker) -> bool:
-        """Decide whether to append a marker. It is also appended for a producer without records here, so that
-        its late batches are refused. Only the later transactions of an epoch need that not: their first batch
-        is admitted by the coordinator.
+        """Decide whether to append a transaction marker.
+
+        A marker is appended even if the producer has no records here, so that its late batches are rejected.
+        That is unnecessary for the second and later transactions of an epoch, because the coordinator must
+        admit their first batch.
 
         Returns:
-            True to append it, encoded by :func:`~raftlog.record.control.encode_marker`. False if its
-            transaction has already ended here with this outcome, or has nothing here: then answer with
-            success, but only when the earlier marker is committed, which it is at the latest when everything
-            that is staged now has been applied.
+            True if the marker should be appended, encoded by :func:`~raftlog.record.control.encode_marker`.
+            False if the transaction has already ended here with the same outcome, or has nothing here. In
+            that case the caller reports success, but only once the earlier marker is committed. That is
+            certain when all currently proposed entries have been applied.
 
         Raises:
-            StaleCoordinator: a later coordinator has already sent a marker.
-            ProducerFenced: the producer has a later epoch here, so this transaction has ended.
-            InvalidTransaction: the transaction has ended with the other outcome, or an earlier one is still
-                open here and must not be committed by this marker.
+            StaleCoordinator: A newer coordinator has already sent a marker.
+            ProducerFenced: The producer has a later epoch here, so this transaction has ended.
+            InvalidTransaction: The transaction ended with the opposite outcome, or an earlier transaction is
+                still open here and must not be committed by this marker.
         """
         opened = self.transaction(marker.producer_id)
         if opened is None:
@@ -447,7 +494,7 @@ class PartitionState:
         return True
 
     def check_command(self, command: Command) -> RaftlogError | None:
-        """The error with which the command would be refused, or None."""
+        """Return the error that would reject the command, or None if it is valid."""
         if isinstance(command, OpenQueue | SettleTasks | DeleteQueue):
             return self.queues.check(command, self.next_offset)
         if isinstance(command, StageTasks):
@@ -469,8 +516,9 @@ class PartitionState:
         return None
 
     def _check_epoch(self, command: StageTasks) -> RaftlogError | None:
-        """The error if the transaction of this epoch has ended here, or another one of its producer has
-        not."""
+        """Return an error if this epoch's transaction has already ended here, or an earlier one is still
+        open.
+        """
         opened = self.transaction(command.producer_id)
         if opened is not None and opened.epoch < command.epoch:
             return InvalidTransaction(
@@ -492,8 +540,11 @@ class PartitionState:
         return None
 
     def _check_volumes(self, volumes: tuple[Volume, ...]) -> RaftlogError | None:
-        """The error if they do not cover the records from the log start on, up to an offset between the end
-        of the present volumes and the last stable offset; or None."""
+        """Return an error unless the volume files cover a valid, contiguous offset range.
+
+        The range must begin at or below the log start, and end between the end of the current volumes and the
+        last stable offset.
+        """
         ends = [volume.end_offset for volume in volumes]
         least = self.volumes[-1].end_offset if self.volumes else 0
         if (
@@ -513,15 +564,15 @@ class PartitionState:
     # -- apply (every replica) -------------------------------------------------------------------------------
 
     def apply(self, entry: Entry) -> object:
-        """Apply the entry after ``applied_index``.
+        """Apply the entry that follows ``applied_index``.
 
         Returns:
-            The base offset of a batch; the log start for SetLogStart; the number of forgotten producers for
-            ExpireProducers; the RaftlogError of a refused command, which leaves the state unchanged;
-            otherwise None.
+            The base offset for a batch, the new log start for SetLogStart, and the number of forgotten
+            producers for ExpireProducers. A rejected command returns its RaftlogError and leaves the state
+            unchanged. All other entries return None.
 
         Raises:
-            ApplyMismatch, UnknownCommand: the replica must halt; the state is unchanged.
+            ApplyMismatch, UnknownCommand: The replica must halt. The state is unchanged.
         """
         if entry.index != self.applied_index + 1:
             raise ApplyMismatch(f"entry {entry.index} does not follow {self.applied_index}")
@@ -536,16 +587,21 @@ class PartitionState:
         return result
 
     def skip(self, index: int, next_offset: int) -> None:
-        """Go on behind entries that are lost for good. Nobody knows what they did to producers and
-        transactions, so these are forgotten."""
+        """Skip over entries that are permanently lost.
+
+        Their effect on producers and transactions is unknown, so all of those are forgotten.
+        """
         self.applied_index, self.next_offset = index, next_offset
         self.producers.clear()
         self.open.clear()
         self.queues.forget_transactions()
 
     def apply_behind_loss(self, entry: Entry) -> None:
-        """As :meth:`apply`, for an entry that may have followed from lost ones: its producer is taken to have
-        been right, and a marker of a forgotten transaction only takes its offset."""
+        """Apply an entry that follows lost entries, tolerating the inconsistencies that the loss causes.
+
+        An unknown producer's sequence number is assumed to be correct. The marker of a forgotten transaction
+        only uses up its offset.
+        """
         if entry.kind == BATCH:
             header = BatchHeader.parse(entry.frame, FRAME_HEADER_BYTES)
             producer_id, sequence = header.producer_id, header.base_sequence
@@ -587,7 +643,7 @@ class PartitionState:
 
     def _remember(self, header: BatchHeader, base_offset: int, time_ms: int) -> None:
         producer_id = header.producer_id
-        # removed and inserted again, so that it moves to the end of the order
+        # Remove and reinsert the producer, to move it to the end of the eviction order.
         known = self.producers.pop(producer_id, None)
         if known is None:
             self._evict_producer()
@@ -690,7 +746,7 @@ class PartitionState:
             self.volumes_only = (*expired[-1:], *known[len(expired) :], (command.offset, time_ms))
 
     def _admit(self, producer_id: int, epoch: int, time_ms: int) -> None:
-        # removed and inserted again, so that it moves to the end of the order
+        # Remove and reinsert the producer, to move it to the end of the eviction order.
         known = self.producers.pop(producer_id, None)
         if known is None:
             self._evict_producer()
@@ -710,8 +766,9 @@ class PartitionState:
     # -- copies ----------------------------------------------------------------------------------------------
 
     def copy(self) -> PartitionState:
-        """An independent copy. It is cheap, because the values of the dicts are immutable and the ranges are
-        packed."""
+        """Return an independent copy. This is cheap: dict values are immutable and aborted ranges are
+        packed.
+        """
         copied = type(self)()
         copied.applied_index = self.applied_index
         copied.next_offset = self.next_offset
@@ -726,7 +783,7 @@ class PartitionState:
         return copied
 
     def snapshot(self) -> bytes:
-        """The whole state, for :meth:`restore`."""
+        """Encode the whole state for :meth:`restore`."""
         state = (
             self.applied_index,
             self.next_offset,
@@ -759,7 +816,7 @@ class PartitionState:
         """Restore the state that :meth:`snapshot` encoded.
 
         Raises:
-            UnknownSnapshot: the data have another version, or are no snapshot of this state machine.
+            UnknownSnapshot: The data has an unknown version, or is not a snapshot of this state machine.
         """
         newer: dict[int, type[_Snapshot]] = {
             _COMPACTED_SNAPSHOT_VERSION: _CompactedSnapshot,

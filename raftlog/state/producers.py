@@ -1,30 +1,30 @@
-"""The state of each producer at a partition, and the rules by which a batch is new, a duplicate or refused.
+"""Per-partition producer state, and the rules that classify a batch as new, duplicate or invalid.
 
 A producer numbers its records per partition, modulo 2^31, and keeps at most five batches in flight (KIP-98,
-KIP-360). The partition keeps for each producer its epoch and its last five batches. ``expected`` is the
-sequence after the last one. A batch [first, last] of the same epoch is::
+KIP-360). For each producer, the partition remembers the epoch and a *window* of the last five batches. Let
+``expected`` be the sequence number after the last of them. A batch [first, last] of the same epoch is then::
 
     first == expected                       new
     (first, last) equal to one of the five  Duplicate: success, with the original offset
-    last < expected                         DuplicateSequence: appended before, at an offset that is forgotten
-    first < expected <= last                OutOfOrderSequence: only a part of it was appended before
+    last < expected                         DuplicateSequence: appended before, at a forgotten offset
+    first < expected <= last                OutOfOrderSequence: only part of it was appended before
     first > expected                        OutOfOrderSequence: batches in between are missing
 
-Comparisons are on the circle of 2^31 numbers: lower ones are up to half of it behind. A batch of an older
-epoch is fenced. A newer epoch begins at sequence 0, and so does a producer that the partition does not know,
-unless ``ResumeProducer`` lets it continue.
+Comparisons wrap around: a number counts as lower if it is behind by at most half of 2^31. A batch with an
+older epoch is fenced. A newer epoch must begin at sequence 0. The same holds for a producer that the
+partition does not know, unless ``ResumeProducer`` lets it continue.
 
-A transactional producer has a new epoch for each transaction (KIP-890), so the marker that ends a transaction
-also ends its epoch: later batches of that epoch are refused, even if the transaction had no records here.
-Otherwise a late batch would open a transaction that is never ended. Only a duplicate of a batch in the window
-is still answered with its offset.
+A transactional producer gets a new epoch for each transaction (KIP-890), so the marker that ends a
+transaction also ends its epoch. Later batches of that epoch are rejected, even if the transaction had no
+records here, because a late batch would open a transaction that never ends. Only a duplicate of a batch in
+the window still gets its original offset as the response.
 
-A *classic* producer of Kafka keeps its epoch over many transactions, and its sequence continues.
+A *classic* Kafka producer keeps its epoch across transactions, and its sequence numbers continue.
 ``AdmitProducer`` opens the next transaction of an epoch that has ended here (:func:`admitted_producer`).
 
-Everything here is immutable, so copying all producers is a shallow copy of one dict. The window is packed
-into 24 bytes per batch: a full one takes 153 bytes instead of 1.2 KB with tuples, and there may be 100,000
-producers.
+All state here is immutable, so copying all producers is a shallow copy of one dict. The window is packed into
+24 bytes per batch. A full window takes 153 bytes instead of 1.2 KB as tuples, which matters with up to
+100,000 producers.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from raftlog.record.batch import NO_SEQUENCE, SEQUENCE_MODULUS, BatchHeader
 from raftlog.record.control import Marker
 
 WINDOW_BATCHES: Final = 5
-"""Batches remembered per producer, and the most that an idempotent producer may have in flight."""
+"""The number of batches remembered per producer, and so the most that a producer may have in flight."""
 
 _BATCH = struct.Struct(">iiqq")
 _BATCH_BYTES: Final = _BATCH.size
@@ -57,17 +57,17 @@ _HALF_CIRCLE: Final = SEQUENCE_MODULUS // 2
 
 
 class BatchTrace(NamedTuple):
-    """A remembered batch."""
+    """The sequence numbers, offset and time of one of a producer's recent batches."""
 
     first_sequence: int
     last_sequence: int
     base_offset: int
     timestamp_ms: int
-    """Leader time of the append."""
+    """The log time at which the batch was appended."""
 
 
 class Duplicate(msgspec.Struct, frozen=True, gc=False):
-    """Where the batch was appended before."""
+    """The offset and time at which a duplicate batch was originally appended."""
 
     base_offset: int
     timestamp_ms: int
@@ -83,17 +83,20 @@ class Outcome(IntEnum):
 
 
 class ProducerState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The state of a producer at a partition. ``window`` has at most 5 batches of ``epoch``, the newest last.
-    It is empty only if that epoch has ended without batches."""
+    """The state of one producer in one partition.
+
+    ``window`` packs up to 5 batches of ``epoch``, oldest first. It is empty only if that epoch ended without
+    any batches.
+    """
 
     epoch: int
     window: bytes
     last_time_ms: int
-    """Leader time of its last batch or marker, by which it expires."""
+    """The log time of the producer's last batch or marker, which determines when it expires."""
     coordinator_epoch: int = -1
-    """The highest coordinator epoch of its markers; -1 if it had none."""
+    """The highest coordinator epoch among the producer's markers, or -1 if it has had none."""
     outcome: Outcome = Outcome.NONE
-    """If not NONE, ``epoch`` has ended and its batches are refused."""
+    """How the transaction of ``epoch`` ended. Unless this is NONE, new batches of the epoch are rejected."""
 
     @property
     def batches(self) -> tuple[BatchTrace, ...]:
@@ -108,18 +111,18 @@ class ProducerState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def check_sequence(known: ProducerState | None, header: BatchHeader) -> Duplicate | None:
-    """Decide whether to append a batch with a producer id.
+    """Decide whether to append a batch that has a producer id.
 
     Args:
-        known: the producer's state at the partition, or None.
-        header: of the batch, checked.
+        known: The producer's state in this partition, or None if it is unknown.
+        header: The batch's header, already validated.
 
     Returns:
-        None to append it; a Duplicate to answer with, if it was appended before.
+        None if the batch should be appended, or the Duplicate to respond with if it was appended before.
 
     Raises:
         UnknownProducer, ProducerFenced, OutOfOrderSequence, DuplicateSequence, TransactionAborted,
-            InvalidTransaction: the batch is refused.
+            InvalidTransaction: The batch is rejected.
     """
     first = header.base_sequence
     if known is None:
@@ -135,7 +138,7 @@ def check_sequence(known: ProducerState | None, header: BatchHeader) -> Duplicat
         return _check_ended(known, header)
     window = known.window
     if first == (_BATCH.unpack_from(window, len(window) - _BATCH_BYTES)[1] + 1) % SEQUENCE_MODULUS:
-        return None  # as expected
+        return None  # the batch has the expected sequence number
     return find_duplicate(known, header) or _sequence_error(known, header)
 
 
@@ -154,7 +157,7 @@ def _check_epoch(known: ProducerState, header: BatchHeader) -> None:
 
 
 def find_duplicate(known: ProducerState, header: BatchHeader) -> Duplicate | None:
-    """Where the batch was appended, if it is in the producer's window."""
+    """Return the batch's original position if it is among the producer's last five, or else None."""
     if header.producer_epoch == known.epoch:
         first, last = header.base_sequence, header.last_sequence
         for each in known.batches:
@@ -189,15 +192,16 @@ def _sequence_error(known: ProducerState, header: BatchHeader) -> NoReturn:
 
 
 def check_marker(known: ProducerState | None, marker: Marker) -> bool:
-    """Decide whether to append a marker.
+    """Decide whether to append a transaction marker.
 
     Returns:
-        True to append it; False if its transaction has already ended with this outcome, which is a success.
+        True if the marker should be appended. False if the transaction has already ended with the same
+        outcome, which counts as success.
 
     Raises:
-        StaleCoordinator: a later coordinator has already sent a marker.
-        ProducerFenced: the producer has a later epoch here, so this one has ended.
-        InvalidTransaction: the transaction has ended with the other outcome.
+        StaleCoordinator: A newer coordinator has already sent a marker.
+        ProducerFenced: The producer has a later epoch here, so the marker's epoch has ended.
+        InvalidTransaction: The transaction ended with the opposite outcome.
     """
     if known is None:
         return True
@@ -225,7 +229,7 @@ def check_marker(known: ProducerState | None, marker: Marker) -> bool:
 def record_batch(
     known: ProducerState | None, header: BatchHeader, base_offset: int, timestamp_ms: int
 ) -> ProducerState:
-    """The producer's state after the append of a batch that :func:`check_sequence` has accepted."""
+    """Return the producer's state after appending a batch that :func:`check_sequence` has accepted."""
     first = header.base_sequence
     last = (first + header.last_offset_delta) % SEQUENCE_MODULUS
     packed = _BATCH.pack(first, last, base_offset, timestamp_ms)
@@ -237,14 +241,17 @@ def record_batch(
 
 
 def resumed_producer(epoch: int, sequence: int, timestamp_ms: int) -> ProducerState:
-    """The state of a forgotten producer whose next batch has this sequence. Batches before it are duplicates
-    whose offset is not known: no batch equals the one in the window."""
+    """Return the state for a forgotten producer whose next batch starts at ``sequence``.
+
+    Earlier batches count as duplicates with an unknown offset, because the placeholder in the window matches
+    no real batch.
+    """
     before = (sequence - 1) % SEQUENCE_MODULUS
     return ProducerState(epoch, _BATCH.pack(NO_SEQUENCE, before, -1, timestamp_ms), timestamp_ms)
 
 
 def admitted_producer(known: ProducerState | None, epoch: int, timestamp_ms: int) -> ProducerState:
-    """The state of a producer whose next transaction of this epoch is about to begin."""
+    """Return the state of a producer that is about to begin its next transaction in this epoch."""
     if known is not None and known.epoch == epoch and known.window:
         return msgspec.structs.replace(known, last_time_ms=timestamp_ms, outcome=Outcome.NONE)
     coordinator_epoch = -1 if known is None else known.coordinator_epoch
@@ -253,7 +260,7 @@ def admitted_producer(known: ProducerState | None, epoch: int, timestamp_ms: int
 
 
 def record_marker(known: ProducerState | None, marker: Marker, timestamp_ms: int) -> ProducerState:
-    """The producer's state after the append of a marker that :func:`check_marker` has accepted."""
+    """Return the producer's state after appending a marker that :func:`check_marker` has accepted."""
     window = known.window if known is not None and known.epoch == marker.epoch else b""
     return ProducerState(marker.epoch, window, timestamp_ms, marker.coordinator_epoch, _outcome(marker))
 

@@ -1,16 +1,16 @@
-"""Queues of tasks: which records of a partition are finished, and how often the others have failed.
+"""The state of task queues: which records of a partition are finished, and how often the others failed.
 
-A queue is a group that takes the records of a partition one by one. Each record is a task::
+A queue is a group that consumes a partition's records individually. Each record is a task::
 
     offset    0 ……………… 40 │ 41   42   43   44 …… 90 │ 91 …
               finished    │      done      done      │
                           ▲ start          returned: {41: (2 attempts, due at …)}
 
-The partition's own log says what is finished, so a task and its acknowledgement cannot disagree. Who works on
-what is not here but in the memory of the leader (``raftlog/broker/partitions/deliveries.py``).
+The partition's own log records what is finished, so a task and its acknowledgement cannot disagree. Which
+worker holds which task is kept only in the leader's memory (``raftlog/broker/partitions/deliveries.py``).
 
-A transaction may finish tasks, too. Until its marker comes they are *staged*: nobody else may have them, and
-an abort makes them what they were.
+A transaction can also finish tasks. Until its marker arrives, those tasks are *staged*: they cannot be
+delivered to another worker, and an abort returns them to their previous state.
 """
 
 from __future__ import annotations
@@ -26,40 +26,45 @@ from raftlog.state.command import CommandStruct
 from raftlog.state.outbox import Outbox, OutboxRow, Result
 
 QUEUES_MAX: Final = 1_000
-"""In one partition. Part of the state machine, like the next one: another number needs a new feature
-level."""
+"""The maximum number of queues per partition.
+
+The limit is part of the state machine, so changing it needs a new feature level.
+"""
 
 Returned: TypeAlias = tuple[int, int]
-"""How often a task has failed, and the leader time before which it is not given out again."""
+"""A failed task's number of attempts, and the log time before which it is not redelivered."""
 
 
 class OpenQueue(CommandStruct, frozen=True):
-    """Create a queue, unless there is one. Its tasks are the records from ``start`` on."""
+    """Create a queue if it does not exist. Its tasks are the records from offset ``start`` onwards."""
 
     type = 8
     needs_level = 6
     group: str
     start: int
     keeps: bool
-    """Retention removes no record that is not finished. An existing queue begins to do that, too."""
+    """If True, retention keeps unfinished tasks. This also turns the option on for an existing queue."""
     moves: bool
-    """An existing queue begins again at ``start``, and forgets what was finished or has failed."""
+    """If True, an existing queue restarts at ``start`` and forgets which tasks finished or failed."""
 
 
 class SettleTasks(CommandStruct, frozen=True):
-    """Some tasks are finished, and others have failed. Finished tasks stay so, and attempts never go down. It
-    does not name who had them, so what many workers say fits into one command."""
+    """Mark some tasks as finished and others as failed.
+
+    A finished task stays finished, and attempt counts never decrease. The command does not name the workers,
+    so reports from many workers fit into one command.
+    """
 
     type = 9
     needs_level = 6
     group: str
     done: PackedRuns
     returned: tuple[tuple[int, int, int], ...] = ()
-    """(offset, attempts, leader time before which it is not given out again)."""
+    """The failed tasks, as (offset, attempts, log time before which the task is not redelivered)."""
 
 
 class SettleWithResults(SettleTasks, frozen=True):
-    """The same, and some of the finished tasks have results. These join the partition's outbox."""
+    """Settle tasks as :class:`SettleTasks` does, and add their results to the partition's outbox."""
 
     type = 12
     needs_level = 7
@@ -67,8 +72,11 @@ class SettleWithResults(SettleTasks, frozen=True):
 
 
 class StageTasks(CommandStruct, frozen=True):
-    """A transaction finishes tasks if it commits. The producer's epoch is noted, so that this is refused when
-    it comes too late."""
+    """Reserve tasks for a transaction, which finishes them if it commits.
+
+    The command carries the producer's epoch, so that it is rejected if it arrives after the transaction has
+    ended.
+    """
 
     type = 10
     needs_level = 6
@@ -79,7 +87,7 @@ class StageTasks(CommandStruct, frozen=True):
 
 
 class DeleteQueue(CommandStruct, frozen=True):
-    """Forget a queue. Its records stay."""
+    """Delete a queue's state. The records stay in the partition."""
 
     type = 11
     needs_level = 6
@@ -90,7 +98,7 @@ Command: TypeAlias = OpenQueue | SettleTasks | StageTasks | DeleteQueue
 
 
 class QueueRow(msgspec.Struct, frozen=True, array_like=True):
-    """A queue in a snapshot."""
+    """The form in which a queue is stored in a snapshot."""
 
     start: int
     done: PackedRuns
@@ -99,37 +107,37 @@ class QueueRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Finishing(msgspec.Struct, frozen=True, array_like=True):
-    """The tasks that an open transaction finishes."""
+    """The tasks that an open transaction will finish if it commits."""
 
     epoch: int
     start_ms: int
-    """Leader time of the first of them."""
+    """The log time at which the transaction reserved its first task."""
     tasks: dict[str, PackedRuns]
-    """By queue."""
+    """The offsets of the tasks, by queue name."""
 
 
 class QueueState:
-    """One queue of one partition."""
+    """The state of one task queue in one partition."""
 
     __slots__ = ("done", "keeps", "returned", "staged", "start")
 
     def __init__(self, start: int, *, keeps: bool) -> None:
         self.start = start
-        """All tasks below are finished."""
+        """The offset below which all tasks are finished."""
         self.done = Runs()
-        """The finished tasks above it."""
+        """The offsets of the finished tasks above ``start``."""
         self.returned: dict[int, Returned] = {}
-        """Tasks that have failed and are not finished."""
+        """The unfinished tasks that have failed at least once, by offset."""
         self.staged = Runs()
-        """Tasks that open transactions finish."""
+        """The tasks that open transactions have reserved, and will finish if they commit."""
         self.keeps = keeps
 
     def is_done(self, offset: int) -> bool:
-        """Whether this task is finished."""
+        """Return True if the task at this offset is finished."""
         return offset < self.start or offset in self.done
 
     def attempts(self, offset: int) -> int:
-        """How often this task has failed."""
+        """Return how many times the task at this offset has failed."""
         return self.returned[offset][0] if offset in self.returned else 0
 
     def finish(self, tasks: Runs) -> None:
@@ -146,12 +154,12 @@ class QueueState:
         self._advance()
 
     def give_back(self, offset: int, attempts: int, due_ms: int) -> None:
-        """A task has failed."""
+        """Record that a task has failed, and may be redelivered from log time ``due_ms``."""
         if not self.is_done(offset) and attempts >= self.attempts(offset):
             self.returned[offset] = attempts, due_ms
 
     def follow(self, log_start: int) -> None:
-        """The records below were removed."""
+        """Forget the tasks below the new log start offset, whose records have been removed."""
         if log_start > self.start:
             self.start = log_start
             self.done.remove(0, log_start)
@@ -166,20 +174,20 @@ class QueueState:
             self.start = end
 
     def copy(self) -> QueueState:
-        """An independent copy."""
+        """Return an independent copy."""
         copied = QueueState(self.start, keeps=self.keeps)
         copied.done, copied.staged = self.done.copy(), self.staged.copy()
         copied.returned = self.returned.copy()
         return copied
 
     def row(self) -> QueueRow:
-        """The queue for a snapshot, without what is staged."""
+        """Return the queue's snapshot form, which omits the tasks reserved by open transactions."""
         returned = tuple((offset, *each) for offset, each in sorted(self.returned.items()))
         return QueueRow(self.start, self.done.packed(), returned, self.keeps)
 
     @classmethod
     def restore(cls, row: QueueRow) -> QueueState:
-        """The queue of a snapshot."""
+        """Restore a queue from its snapshot form."""
         restored = cls(row.start, keeps=row.keeps)
         restored.done = Runs.unpack(row.done)
         restored.returned = {offset: (attempts, due_ms) for offset, attempts, due_ms in row.returned}
@@ -187,10 +195,11 @@ class QueueState:
 
 
 class PartitionQueues:
-    """The queues of one partition, and the tasks that open transactions finish.
+    """The task queues of one partition, and the tasks that open transactions are finishing.
 
-    ``by_group`` has the queues, ``finishing`` maps the id of a producer to what its transaction finishes.
-    ``outbox`` has results that are not in their topic yet, also of queues that were deleted since.
+    ``by_group`` holds the queues. ``finishing`` maps a producer id to the tasks that its transaction will
+    finish. ``outbox`` holds the results that are not in the results topic yet, including those of deleted
+    queues.
     """
 
     __slots__ = ("by_group", "finishing", "outbox")
@@ -204,7 +213,7 @@ class PartitionQueues:
         return bool(self.by_group)
 
     def queue(self, group: str) -> QueueState:
-        """The queue of that group; raises UnknownQueue if there is none."""
+        """Return the queue of this group, or raise UnknownQueue."""
         found = self.by_group.get(group)
         if found is None:
             raise UnknownQueue(f"there is no queue of group {group!r} here", group=group)
@@ -212,14 +221,17 @@ class PartitionQueues:
 
     @property
     def kept_from(self) -> int | None:
-        """Retention removes no records from here on. None: queues do not limit it."""
+        """The lowest offset that retention must keep for unfinished tasks, or None if no queue limits it."""
         return min((queue.start for queue in self.by_group.values() if queue.keeps), default=None)
 
     # -- decide ----------------------------------------------------------------------------------------------
 
     def check(self, command: Command, end: int) -> RaftlogError | None:
-        """The error with which the command would be refused, or None. ``end``: the offset after the last
-        record. The caller has checked the epoch of a transaction."""
+        """Return the error that would reject the command, or None if it is valid.
+
+        ``end`` is the offset after the last record. For a transaction, the caller has already checked the
+        epoch.
+        """
         queue = self.by_group.get(command.group)
         if isinstance(command, OpenQueue):
             if not 0 <= command.start <= end:
@@ -245,7 +257,10 @@ class PartitionQueues:
         return None
 
     def _check_staged(self, command: StageTasks, queue: QueueState, done: Runs) -> RaftlogError | None:
-        """A transaction may stage a task again, but none that is finished or another one's."""
+        """Return an error if a task is already finished or is reserved by another transaction.
+
+        A transaction may reserve its own tasks again.
+        """
         known = self.finishing.get(command.producer_id)
         own = Runs.unpack(known.tasks.get(command.group, ())) if known is not None else Runs()
         lost = Runs(done.within(0, queue.start))
@@ -298,7 +313,7 @@ class PartitionQueues:
         self.finishing[command.producer_id] = Finishing(command.epoch, start_ms, tasks)
 
     def end(self, producer_id: int, *, commit: bool) -> None:
-        """The transaction of a producer has ended."""
+        """End a producer's transaction: finish its tasks on commit, or release them on abort."""
         ended = self.finishing.pop(producer_id, None)
         if ended is None:
             return
@@ -309,20 +324,20 @@ class PartitionQueues:
                 queue.finish(tasks)
 
     def forget_transactions(self) -> None:
-        """Nobody knows what has become of them: their tasks are given out again."""
+        """Forget all open transactions because their outcome is unknown. Their tasks are redelivered."""
         self.finishing.clear()
         for queue in self.by_group.values():
             queue.staged = Runs()
 
     def follow(self, log_start: int) -> None:
-        """The records below were removed."""
+        """Forget the tasks below the new log start offset in every queue."""
         for queue in self.by_group.values():
             queue.follow(log_start)
 
     # -- copies ----------------------------------------------------------------------------------------------
 
     def copy(self) -> PartitionQueues:
-        """An independent copy."""
+        """Return an independent copy."""
         copied = PartitionQueues()
         copied.by_group = {group: queue.copy() for group, queue in self.by_group.items()}
         copied.finishing = self.finishing.copy()
@@ -330,7 +345,7 @@ class PartitionQueues:
         return copied
 
     def rows(self) -> tuple[tuple[tuple[str, QueueRow], ...], tuple[tuple[int, Finishing], ...]]:
-        """Both dicts, for a snapshot."""
+        """Return ``by_group`` and ``finishing`` in their snapshot form."""
         queues = tuple((group, queue.row()) for group, queue in self.by_group.items())
         return queues, tuple(self.finishing.items())
 
@@ -341,7 +356,7 @@ class PartitionQueues:
         finishing: Iterable[tuple[int, Finishing]],
         outbox: OutboxRow | None = None,
     ) -> PartitionQueues:
-        """What :meth:`rows` has returned."""
+        """Restore the queues from what :meth:`rows` returned, and from the stored outbox."""
         restored = cls()
         restored.by_group = {group: QueueState.restore(row) for group, row in queues}
         restored.finishing, restored.outbox = dict(finishing), Outbox(outbox)

@@ -1,4 +1,4 @@
-"""The state of a cluster that goes on from another one. Pure."""
+"""Pure functions that compute the initial state of a cluster that is restored from another one."""
 
 from __future__ import annotations
 
@@ -25,8 +25,10 @@ S = TypeVar("S", bound=_State)
 
 
 def restored_state(kind: type[S], snapshot: Snapshot | None, entries: Iterable[Entry]) -> S:
-    """The state of a group after these log entries, which follow the snapshot; None: the log begins with
-    them."""
+    """Return the state that results from applying ``entries`` to ``snapshot``.
+
+    If ``snapshot`` is None, the entries must begin at the start of the log.
+    """
     state = kind() if snapshot is None else kind.restore(snapshot.data)
     for entry in entries:
         state.apply(entry)
@@ -36,13 +38,15 @@ def restored_state(kind: type[S], snapshot: Snapshot | None, entries: Iterable[E
 def restored_metadata(
     before: MetadataState, cluster_id: str, members: Sequence[tuple[int, int]]
 ) -> MetadataState:
-    """What the new cluster begins with: the same topics, settings, users, permissions and quotas, with
-    replicas on its own brokers.
+    """Return the initial metadata of a restored cluster.
+
+    The topics, settings, users, permissions and quotas are kept, and the replicas are placed on the new
+    cluster's brokers.
 
     Args:
-        before: the metadata of the cluster before.
-        cluster_id: of the new one.
-        members: (broker id, replica id) of the new cluster's metadata group.
+        before: The metadata of the previous cluster.
+        cluster_id: The id of the new cluster.
+        members: The (broker id, replica id) pairs of the new cluster's metadata group.
     """
     state = before.copy()
     brokers = [broker_id for broker_id, _ in members]
@@ -50,7 +54,8 @@ def restored_metadata(
     state.next_broker_id = max(brokers) + 1
     state.brokers, state.removed = {}, {}
     state.controller_epoch += 1
-    state.next_producer_id += PRODUCER_ID_BLOCK_MAX  # some may have been given out that nobody has noted
+    # Skip a range of ids, which the old cluster may have allocated after this state was saved.
+    state.next_producer_id += PRODUCER_ID_BLOCK_MAX
     load: Counter[int] = Counter(dict.fromkeys(brokers, 0))
     leads: Counter[int] = Counter(load)
     topics: list[Topic] = []

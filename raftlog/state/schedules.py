@@ -1,14 +1,14 @@
-"""The schedules of a partition, and how far each has come.
+"""The schedules (repeating tasks) of a partition, and the progress of each.
 
-The leader puts the task of an occurrence as two entries::
+For each occurrence of a schedule, the leader appends two entries::
 
     … │ AnnounceOccurrence(name, due at 9:00, crc) │ a batch with that crc │ …
 
-The schedule advances when the *batch* is applied. So a log has the task exactly if its state says so,
-wherever it ends: after a change of leader, a power cut or a restore. An announcement that another batch
-follows counts for nothing, and the next leader makes a new one.
+The schedule advances only when the *batch* is applied. The log therefore contains the task exactly if the
+state says so, wherever the log ends after a leader change, a power failure or a restore. An announcement that
+is followed by a different batch is ignored, and the next leader announces the occurrence again.
 
-When a schedule is due is no matter of the state machine: that depends on clocks and on tables of time zones
+The state machine does not decide when a schedule is due, because that depends on clocks and time zone tables
 (``raftlog/broker/partitions/occurrences.py``).
 """
 
@@ -25,24 +25,26 @@ from raftlog.record.schedule import Schedule
 from raftlog.state.command import CommandStruct
 
 SCHEDULES_MAX: Final = 1_000
-"""In one partition. Part of the state machine, like the next one: another number needs a new feature
-level."""
+"""The maximum number of schedules per partition.
+
+Like ``BYTES_MAX``, this limit is part of the state machine, so changing it needs a new feature level.
+"""
 BYTES_MAX: Final = 1 << 20
-"""Of all of them together: each snapshot has them."""
+"""The maximum total size of a partition's schedules, which is limited because every snapshot holds them."""
 
 
 class SetSchedule(CommandStruct, frozen=True):
-    """Create a schedule, or replace that of its name."""
+    """Create a schedule, or replace the one with the same name."""
 
     type = 20
     needs_level = 7
     schedule: Schedule
     now_ms: int
-    """By the leader's wall clock. A new schedule, or one with other times, begins after that."""
+    """The leader's wall-clock time. A new or retimed schedule only fires after this time."""
 
 
 class DeleteSchedule(CommandStruct, frozen=True):
-    """Forget a schedule, if there is one of this name. Its tasks stay."""
+    """Delete the schedule with this name, if it exists. Tasks that it has already created are kept."""
 
     type = 21
     needs_level = 7
@@ -50,7 +52,7 @@ class DeleteSchedule(CommandStruct, frozen=True):
 
 
 class AnnounceOccurrence(CommandStruct, frozen=True):
-    """If the next batch has this ``crc``, it is the schedule's task for the time ``due_ms``."""
+    """Announce that the next batch, if it has this ``crc``, is the schedule's task for time ``due_ms``."""
 
     type = 22
     needs_level = 7
@@ -63,21 +65,21 @@ Command: TypeAlias = SetSchedule | DeleteSchedule | AnnounceOccurrence
 
 
 class ScheduleState(msgspec.Struct, frozen=True, array_like=True):
-    """A schedule, and how far it has come."""
+    """A schedule and its progress."""
 
     schedule: Schedule
     after_ms: int
-    """Occurrences up to this time, by the wall clock, are over."""
+    """The wall-clock time up to which all occurrences have been handled."""
     last: tuple[int, int, int] | None = None
-    """(when it was due, offset, timestamp) of its newest task."""
+    """The (due time, offset, timestamp) of the schedule's latest task, or None if it has had none."""
 
 
 class PartitionSchedules:
     """The schedules of one partition.
 
     Args:
-        states: all of them.
-        announced: what the next batch may be.
+        states: All schedules, with their progress.
+        announced: The occurrence whose task is expected as the next batch, if any.
     """
 
     __slots__ = ("announced", "by_name")
@@ -92,7 +94,7 @@ class PartitionSchedules:
         return bool(self.by_name)
 
     def check(self, command: Command) -> RaftlogError | None:
-        """The error with which the command would be refused, or None."""
+        """Return the error that would reject the command, or None if it is valid."""
         if isinstance(command, AnnounceOccurrence) and command.name not in self.by_name:
             return ConfigError(f"there is no schedule {command.name!r}")
         if isinstance(command, SetSchedule):
@@ -122,7 +124,9 @@ class PartitionSchedules:
             self.by_name[schedule.name] = ScheduleState(schedule, after_ms, known.last if known else None)
 
     def batch_applied(self, header: BatchHeader) -> None:
-        """The first batch after an announcement was applied."""
+        """Handle the first batch after an announcement, and advance the schedule if it is the announced
+        one.
+        """
         announced, self.announced = self.announced, None
         if announced is not None and announced.crc == header.crc:
             last = announced.due_ms, header.base_offset, header.max_timestamp
@@ -130,5 +134,5 @@ class PartitionSchedules:
             self.by_name[announced.name] = ScheduleState(schedule, announced.due_ms, last)
 
     def rows(self) -> tuple[tuple[ScheduleState, ...], AnnounceOccurrence | None]:
-        """The arguments that make an independent copy."""
+        """Return the constructor arguments for an independent copy."""
         return tuple(self.by_name.values()), self.announced

@@ -1,4 +1,4 @@
-"""Which topics and partitions have changed since the metadata were last looked at."""
+"""Detects which topics and partitions have changed between two versions of the metadata."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from raftlog.state.image import Partition, Topic
 
 
 class TopicChange(NamedTuple):
-    """A topic as it was and as it is; None: it did not exist, or does not any more."""
+    """A topic before and after a change. ``before`` is None for a new topic, ``after`` for a deleted one."""
 
     topic_id: bytes
     before: Topic | None
     after: Topic | None
 
     def partitions(self) -> Iterator[tuple[int, Partition | None, Partition | None]]:
-        """(index, as it was, as it is) of the partitions that have changed."""
+        """Yield (index, before, after) for each partition that was changed, added or removed."""
         before = () if self.before is None else self.before.partitions
         after = () if self.after is None else self.after.partitions
         for index in compress(count(), map(is_not, before, after)):
@@ -31,16 +31,20 @@ class TopicChange(NamedTuple):
 
 
 class TopicChanges:
-    """Compares the topics with those of the last call. Thousands of topics may be created one after another,
-    and thousands of partitions moved, so whoever follows the metadata must not look at all of them each
-    time."""
+    """Reports which topics have changed since the previous call.
+
+    Thousands of topics may be created one after another, and thousands of partitions may be moved. Code that
+    follows the metadata therefore cannot afford to process all of them after every change.
+    """
 
     def __init__(self) -> None:
         self._topics: dict[int, Topic] = {}
-        """By ``id()``: topics are immutable, so one that is still there is the same."""
+        """The topics of the previous call, by ``id()``. Topics are immutable, so the same object is
+        unchanged.
+        """
 
     def take(self, topics: Iterable[Topic]) -> list[TopicChange]:
-        """Returns what has changed, in the order of the topics' ids."""
+        """Return the changes since the previous call, sorted by topic id."""
         before, after = self._topics, {id(topic): topic for topic in topics}
         self._topics = after
         gone = {before[each].topic_id: before[each] for each in before.keys() - after.keys()}

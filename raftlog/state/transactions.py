@@ -1,28 +1,29 @@
-"""The state machine of a ``__transactions`` partition: the state of each transactional id.
+"""The state machine of a ``__transactions`` partition, which stores the state of each transactional id.
 
-The leader decides (``raftlog.broker.coordinators.transaction_coordinator``) and logs the complete new state
-of the transaction, which applying the entry stores. :data:`TRANSITIONS` has all transitions::
+The leader makes all decisions (``raftlog.broker.coordinators.transaction_coordinator``) and logs the complete
+new state of the transaction. Applying the entry stores that state. :data:`TRANSITIONS` lists all
+transitions::
 
     (new) --> EMPTY --> ONGOING --> PREPARE_COMMIT --> COMPLETE_COMMIT --> ONGOING (the next one) ...
                            \\-----> PREPARE_ABORT ---> COMPLETE_ABORT ---> ONGOING ...
 
-PREPARE_COMMIT and PREPARE_ABORT are the decision: once one of them is committed, the outcome is fixed. Then
-the coordinator sends a marker with the outcome to every enlisted partition, and when all have it, the
-transaction is complete (KIP-98).
+Once PREPARE_COMMIT or PREPARE_ABORT is committed to the log, the outcome is final. The coordinator then sends
+a marker with the outcome to every enlisted partition. When all of them have it, the transaction is complete
+(KIP-98).
 
-One command may commit a transaction and begin the next of the same producer::
+A single command can commit a transaction and begin the same producer's next one::
 
     ONGOING, epoch n  -->  ONGOING, epoch n + 1; ``ended``: n, committed, and the partitions that need markers
 
-So a transactional id has at most two transactions: the current one, and the last that ended. That one is
-complete when all its markers are written, and the current one cannot end before that.
+A transactional id therefore has at most two incomplete transactions: the current one and the last one that
+ended. The ended one is complete when all its markers are written, and the current one cannot end before that.
 
-Every end gives the id a new (producer id, epoch) (KIP-890). The outcomes of the last two transactions are
-remembered, whatever happens in between. So a repeated request to end a transaction gets the same answer as
-the first, and can never end the next transaction.
+Every time a transaction ends, the transactional id gets a new (producer id, epoch), as in KIP-890. The
+outcomes of the last two transactions are always remembered. A repeated request to end a transaction therefore
+gets the same response as the first, and can never end the next transaction by mistake.
 
-*Classic* producers of Kafka keep their epoch when they end a transaction. Theirs are numbered within the
-epoch, and only their markers can be told apart by that: the producer's requests have no number.
+*Classic* Kafka producers keep their epoch when they end a transaction. Their transactions are numbered within
+the epoch. The number only distinguishes their markers, because the producer's requests do not carry it.
 """
 
 from __future__ import annotations
@@ -47,14 +48,14 @@ _SNAPSHOT_VERSION: Final = 2
 
 
 class Identity(NamedTuple):
-    """A producer id and one of its epochs, under which a producer may write. Each transaction has its own."""
+    """A producer id and epoch under which a producer may write. Each transaction normally has its own."""
 
     producer_id: int
     epoch: int
 
 
 Target: TypeAlias = tuple[bytes, int]
-"""(topic id, partition)."""
+"""A partition that a transaction writes to, as (topic id, partition number)."""
 
 
 class Phase(IntEnum):
@@ -73,14 +74,16 @@ class Phase(IntEnum):
 
     @property
     def is_ending(self) -> bool:
-        """Whether the outcome is decided, but not all markers are written."""
+        """True if the outcome is decided, but not all markers have been written."""
         return self in (Phase.PREPARE_COMMIT, Phase.PREPARE_ABORT)
 
 
 TRANSITIONS: Final[dict[Phase, frozenset[Phase]]] = {
-    # a new producer opens the id; a transaction begins; one that has not begun is aborted; the id expires
+    # From EMPTY: a new producer opens the id, a transaction begins, one that has not begun is aborted, or the
+    # id expires.
     Phase.EMPTY: frozenset({Phase.EMPTY, Phase.ONGOING, Phase.COMPLETE_ABORT, Phase.DEAD}),
-    # another partition is enlisted, or it commits and the next one begins; it commits or aborts
+    # From ONGOING: another partition is enlisted, the transaction commits and the next one begins at once, or
+    # it commits or aborts.
     Phase.ONGOING: frozenset({Phase.ONGOING, Phase.PREPARE_COMMIT, Phase.PREPARE_ABORT}),
     Phase.PREPARE_COMMIT: frozenset({Phase.COMPLETE_COMMIT}),
     Phase.PREPARE_ABORT: frozenset({Phase.COMPLETE_ABORT}),
@@ -88,37 +91,37 @@ TRANSITIONS: Final[dict[Phase, frozenset[Phase]]] = {
     Phase.COMPLETE_ABORT: frozenset({Phase.EMPTY, Phase.ONGOING, Phase.COMPLETE_ABORT, Phase.DEAD}),
     Phase.DEAD: frozenset({Phase.EMPTY}),
 }
-"""The phases that may follow each phase with one command. DEAD stands for an id that does not exist."""
+"""The phases that one command can lead to from each phase. DEAD stands for an id that does not exist."""
 
 
 class Cause(IntEnum):
-    """Who ended a transaction. It determines the error that its producer gets."""
+    """What ended a transaction. The cause determines which error the producer gets."""
 
     PRODUCER = 0
-    """The producer itself."""
+    """The producer ended the transaction itself."""
     TIMEOUT = 1
     OPERATOR = 2
     FENCED = 3
-    """A later producer of the same transactional id. The fenced producer cannot continue."""
+    """A newer producer took over the transactional id. The fenced producer cannot continue."""
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True):
     """The outcome of the last transaction, and the partitions and groups that may lack its marker."""
 
     identity: Identity
-    """The transaction's identity, which its markers have."""
+    """The producer id and epoch of the ended transaction, which its markers carry."""
     commit: bool
     cause: Cause = Cause.PRODUCER
     partitions: tuple[Target, ...] = ()
-    """The partitions that get a marker. Empty, like ``groups``, when all markers are written."""
+    """The partitions that need a marker. Like ``groups``, this is emptied once all markers are written."""
     groups: tuple[str, ...] = ()
-    """Consumer groups, whose ``__groups`` partitions get a marker."""
+    """The consumer groups whose ``__groups`` partitions need a marker."""
     number: int = 0
-    """As in Transaction."""
+    """The transaction's number within the producer epoch, as in ``Transaction.number``."""
 
     @property
     def is_complete(self) -> bool:
-        """Whether all markers are written."""
+        """True once all of the transaction's markers have been written."""
         return not self.partitions and not self.groups
 
 
@@ -127,16 +130,21 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
 
     transactional_id: str
     identity: Identity
-    """The identity that may write now. When a transaction ends, this is already the identity for the next
-    one, which the producer gets with the answer. Only after an end by FENCED no producer gets it."""
+    """The producer id and epoch that may write now.
+
+    When a transaction ends, this already becomes the identity for the next one, and the producer receives it
+    in the response. If the cause was FENCED, no producer receives it.
+    """
     phase: Phase
     timeout_ms: int
     start_ms: int
-    """When the transaction began, in leader time: when its first partition was enlisted, or when the previous
-    transaction committed if it began with that. Has no meaning in phases other than ONGOING and the two
-    PREPARE phases."""
+    """The log time at which the transaction began.
+
+    That is when its first partition was enlisted, or when the previous transaction committed if one command
+    did both. The value is meaningful only in ONGOING and the two PREPARE phases.
+    """
     update_ms: int
-    """When the last change was decided, by which the id expires."""
+    """The log time of the last change, which determines when the transactional id expires."""
     coordinator_epoch: int
     """The term of the leader that decided the last change."""
     partitions: tuple[Target, ...] = ()
@@ -144,23 +152,32 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     groups: tuple[str, ...] = ()
     """Consumer groups that are enlisted in the current transaction."""
     ended: Ended | None = None
-    """The last transaction that ended; None if none has since the current producer opened the id."""
+    """The last transaction that ended, or None if none has since the current producer opened the id."""
     before: Ended | None = None
-    """The end before ``ended``. A transaction may begin with the commit of the previous one and be aborted
-    before its producer gets an answer about either."""
+    """The transaction that ended before ``ended``.
+
+    This is needed because a transaction can begin with the previous one's commit, and be aborted before the
+    producer has received a response about either.
+    """
     topics_version: int = 0
-    """A version of the metadata in which all enlisted topics exist. If a topic is missing in this or a later
-    version, it was deleted."""
+    """A metadata version in which all enlisted topics exist.
+
+    A topic that is missing from this or a later version has been deleted.
+    """
     history: int = 0
-    """The history in which the producer id was allocated; see
-    ``raftlog.broker.replication.history_terms``."""
+    """The timeline (the log since bootstrap or the last forced recovery) that allocated the producer id.
+
+    See ``raftlog.broker.replication.history_terms``.
+    """
     number: int = 0
-    """How many transactions of this epoch have ended before the current or next one. Only PutNumbered has
-    other numbers than 0, so releases that do not know this field lose nothing."""
+    """The number of transactions in this epoch that ended before the current or next one.
+
+    Only PutNumbered stores a number other than 0, so releases that do not know this field lose nothing.
+    """
 
     @property
     def is_ending(self) -> bool:
-        """Whether a transaction has ended whose markers are not all written."""
+        """True if a transaction has ended, but not all of its markers have been written."""
         return self.ended is not None and not self.ended.is_complete
 
 
@@ -172,7 +189,7 @@ class PutTransaction(CommandStruct, frozen=True):
 
 
 class PutNumbered(PutTransaction, frozen=True):
-    """The same for a producer that keeps its epoch over several transactions."""
+    """Store the new state of a transactional id whose producer keeps its epoch across transactions."""
 
     version = 2
     needs_level = 2
@@ -198,7 +215,7 @@ def encode_command(command: Command) -> bytes:
 
 
 def decode_command(payload: Buffer) -> Command:
-    """Decode the command in such a payload; raises UnknownCommand if this release does not know it."""
+    """Decode the payload of a COMMAND entry. Raise UnknownCommand if this release does not support it."""
     return _codec.decode(payload)
 
 
@@ -208,8 +225,10 @@ class _Snapshot(SnapshotStruct, frozen=True):
 
 
 def _is_valid_successor(old: Transaction, new: Transaction) -> bool:
-    """Check that identity and number change only when a transaction ends or a new producer opens the id, and
-    then to later ones."""
+    """Return True if the producer id, epoch and transaction number change in a valid way.
+
+    They may change only when a transaction ends or a new producer opens the id, and must then move forward.
+    """
     before, after = (*old.identity, old.number), (*new.identity, new.number)
     is_later = new.identity.producer_id != old.identity.producer_id or after > before
     if old.phase is Phase.ONGOING:
@@ -222,7 +241,7 @@ def _is_valid_successor(old: Transaction, new: Transaction) -> bool:
 
 
 def _is_consistent(transaction: Transaction) -> bool:
-    """Whether the phase agrees with the other fields."""
+    """Return True if the transaction's phase agrees with its other fields."""
     phase, ended = transaction.phase, transaction.ended
     if phase is Phase.ONGOING:
         return bool(transaction.partitions or transaction.groups)
@@ -232,7 +251,7 @@ def _is_consistent(transaction: Transaction) -> bool:
 
 
 class TransactionsState:
-    """The transactional ids of a partition after the entry at ``applied_index``."""
+    """The transactional ids of one ``__transactions`` partition, as of the entry at ``applied_index``."""
 
     __slots__ = ("applied_index", "transactions")
 
@@ -243,20 +262,22 @@ class TransactionsState:
     # -- look up ---------------------------------------------------------------------------------------------
 
     def transaction(self, transactional_id: str) -> Transaction:
-        """The state of that id; raises UnknownTransactionalId if there is none."""
+        """Return the state of a transactional id, or raise UnknownTransactionalId."""
         found = self.transactions.get(transactional_id)
         if found is None:
             raise UnknownTransactionalId(f"no transactional id {transactional_id!r}")
         return found
 
     def ending(self) -> list[Transaction]:
-        """Transactions that ended but are not complete. A new leader sends their markers again."""
+        """Return the transactions that have ended but still lack markers. A new leader resends those
+        markers.
+        """
         return [each for each in self.transactions.values() if each.is_ending]
 
     # -- decide (leader, on its staged state) ----------------------------------------------------------------
 
     def check_command(self, command: Command) -> RaftlogError | None:
-        """The error for a command that no correct leader proposes, or None."""
+        """Return an error if no correct leader would propose this command, or else None."""
         if isinstance(command, RemoveTransaction):
             new, name = None, command.transactional_id
         else:
@@ -274,13 +295,14 @@ class TransactionsState:
     # -- apply (every replica) -------------------------------------------------------------------------------
 
     def apply(self, entry: Entry) -> object:
-        """Apply the entry after ``applied_index``.
+        """Apply the entry that follows ``applied_index``.
 
         Returns:
-            The transaction, for PutTransaction; the removed one, for RemoveTransaction; otherwise None.
+            The stored transaction for PutTransaction, the removed one for RemoveTransaction, and otherwise
+            None.
 
         Raises:
-            ApplyMismatch, UnknownCommand: the replica must halt; the state is unchanged.
+            ApplyMismatch, UnknownCommand: The replica must halt. The state is unchanged.
         """
         command = _codec.command_of(entry, self.applied_index)
         result = None if command is None else self._apply_command(entry, command)
@@ -305,14 +327,14 @@ class TransactionsState:
     # -- copies ----------------------------------------------------------------------------------------------
 
     def copy(self) -> TransactionsState:
-        """An independent copy."""
+        """Return an independent copy."""
         copied = type(self)()
         copied.applied_index = self.applied_index
         copied.transactions = self.transactions.copy()
         return copied
 
     def snapshot(self) -> bytes:
-        """The whole state, for :meth:`restore`."""
+        """Encode the whole state for :meth:`restore`."""
         state = _Snapshot(_SNAPSHOT_VERSION, self.applied_index, list(self.transactions.values()))
         return msgspec.msgpack.encode(state)
 
@@ -321,7 +343,7 @@ class TransactionsState:
         """Restore the state that :meth:`snapshot` encoded.
 
         Raises:
-            UnknownSnapshot: the data have another version, or are no snapshot of this state machine.
+            UnknownSnapshot: The data has an unknown version, or is not a snapshot of this state machine.
         """
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION)
         restored = cls()

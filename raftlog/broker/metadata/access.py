@@ -1,8 +1,8 @@
-"""Decides what a client may do, by the users, ACLs and settings in the metadata.
+"""Authorizes clients, using the users, ACLs and security settings in the metadata.
 
-A broker that was restarted has older metadata at first: without the newest ACLs, or with users who were
-dropped. So it decides nothing before it has caught up, and clients that are not trusted are told to try
-again. Those that know the cluster's secret, as other brokers do, need no decision.
+A restarted broker has stale metadata at first: it may lack the newest ACLs, or still list users that were
+deleted. It therefore makes no decision until it has caught up, and tells untrusted clients to retry. Clients
+that know the cluster secret, such as other brokers, need no authorization.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from raftlog.state.metadata import MetadataState
 
 
 class AccessControl:
-    """What applies on one broker now. Changes of the metadata take effect with the next question.
+    """Enforces the current access rules on one broker. A metadata change takes effect with the next check.
 
     Args:
-        get_image: returns the applied metadata.
+        get_image: Returns the applied metadata.
 
     Attributes:
-        audit: notes who is refused.
-        is_current: the metadata are as new as what this broker had applied before it was restarted. Until
-            then every question raises Busy.
+        audit: The audit log, which records denied requests.
+        is_current: True once the metadata includes everything that this broker had applied before it
+            restarted. Until then, every check raises Busy.
     """
 
     def __init__(self, get_image: Callable[[], MetadataState]) -> None:
@@ -46,41 +46,44 @@ class AccessControl:
 
     @property
     def users(self) -> Mapping[str, User]:
-        """The users with passwords, by name."""
+        """The users that have passwords, by name."""
         self._refresh()
         return self._get_image().users
 
     @property
     def revision(self) -> int:
-        """It changes with the settings, the users, the ACLs and the quotas."""
+        """A number that changes whenever the security settings, users, ACLs or quotas change."""
         self._refresh()
         return self._get_image().access_revision
 
     def must_log_in(self, client: Client) -> bool:
-        """Whether the client may do nothing before it has logged in."""
+        """Return True if the client has not logged in and the cluster requires a login."""
         return client.principal == ANONYMOUS and self.settings.login == "required"
 
     def is_free(self, client: Client) -> bool:
-        """Whether the client may do everything. Then there is no need to ask for each thing."""
+        """Return True if the client may do everything, so that the caller can skip individual checks."""
         self._refresh()
         return self._authorizer.is_free(client)
 
     def allows(
         self, client: Client, operation: Operation, resource: Resource, name: str = CLUSTER_NAME
     ) -> bool:
-        """Whether the client may do that: for what is left out of answers otherwise."""
+        """Return True if the client may perform the operation. Nothing is written to the audit log.
+
+        Use this to leave resources that the client may not see out of a response.
+        """
         self._refresh()
         return self._authorizer.allows(client, operation, resource, name)
 
     def allows_somewhere(self, client: Client, operation: Operation, resource: Resource) -> bool:
-        """Whether there is a resource of that type to which the client may do that."""
+        """Return True if the client may perform the operation on at least one resource of this type."""
         self._refresh()
         return self._authorizer.allows_somewhere(client, operation, resource)
 
     def refusal(
         self, client: Client, operation: Operation, resource: Resource, name: str = CLUSTER_NAME
     ) -> PermissionDenied | None:
-        """The error for a client that asks for what it may not do; None: it may."""
+        """Return the error if the operation is denied, or None if it is allowed. A denial is audited."""
         error = self.decide(client, operation, resource, name)
         if error is not None:
             self.note(client, error)
@@ -89,8 +92,11 @@ class AccessControl:
     def decide(
         self, client: Client, operation: Operation, resource: Resource, name: str = CLUSTER_NAME
     ) -> PermissionDenied | None:
-        """The same, but the audit log does not hear of it: for whoever asks again before the client is
-        answered, and notes then what the answer says."""
+        """Return the error if the operation is denied, or None if it is allowed, without auditing a denial.
+
+        This is for callers that check several times before they respond. They call :meth:`note` for the
+        denials that end up in the response.
+        """
         if self.allows(client, operation, resource, name):
             return None
         return _error(client, operation, resource, name)
@@ -98,20 +104,20 @@ class AccessControl:
     def denial(
         self, client: Client, operation: Operation, resource: Resource, name: str = CLUSTER_NAME
     ) -> PermissionDenied:
-        """The error for a client that has asked for what it may not do."""
+        """Create the error for an operation that is known to be denied, and record it in the audit log."""
         error = _error(client, operation, resource, name)
         self.note(client, error)
         return error
 
     def note(self, client: Client, error: PermissionDenied) -> None:
-        """The client is told of this refusal, so the audit log is, too."""
+        """Record in the audit log a denial that is being sent to the client."""
         what = error.details
         self.audit.refused(client, Operation[what["operation"]], Resource[what["resource"]], what["name"])
 
     def check(
         self, client: Client, operation: Operation, resource: Resource, name: str = CLUSTER_NAME
     ) -> None:
-        """Raise PermissionDenied if the client may not do that."""
+        """Raise PermissionDenied if the client may not perform the operation on the resource."""
         refusal = self.refusal(client, operation, resource, name)
         if refusal is not None:
             raise refusal
@@ -122,7 +128,7 @@ class AccessControl:
         image = self._get_image()
         if image.access_revision != self._revision:
             self._revision = image.access_revision
-            known = SecurityConfig.model_fields  # a newer release may have set others
+            known = SecurityConfig.model_fields  # a newer release may have stored unknown settings
             self._settings = SecurityConfig(
                 **{name: value for name, value in image.security.items() if name in known}
             )

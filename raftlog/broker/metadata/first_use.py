@@ -1,4 +1,7 @@
-"""Creates the topics of groups and transactions (``internal_topics.py``) when they are first used."""
+"""Creates the internal topics for consumer groups and transactions when they are first needed.
+
+The topics are defined in ``internal_topics.py``.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +23,9 @@ class InternalTopics:
     """Creates internal topics when they are needed.
 
     Args:
-        metadata: this broker's way to the metadata group.
-        config: how many partitions they get, and how large their segments are.
-        random_bytes: for topic ids.
+        metadata: The service through which this broker sends commands to the metadata group.
+        config: Gives the partition count and segment size of the internal topics.
+        random_bytes: Generates topic ids.
     """
 
     def __init__(
@@ -34,11 +37,13 @@ class InternalTopics:
         self._lock = asyncio.Lock()
 
     async def ensure(self, names: Sequence[str]) -> None:
-        """Create those of these topics (of ``COORDINATOR_TOPICS``) that do not exist, and return once this
-        broker knows all.
+        """Create any of the named topics that are missing, and wait until this broker's metadata has them
+        all.
+
+        The names must be among ``COORDINATOR_TOPICS``.
 
         Raises:
-            Busy: they could not be created in time; ask again.
+            Busy: The topics could not be created in time. The caller should retry.
         """
         error: RaftlogError | None = None
         try:
@@ -50,10 +55,11 @@ class InternalTopics:
             raise Busy(f"{', '.join(names)} cannot be created now: {error or 'no answer'}") from None
 
     async def _create(self, name: str) -> RaftlogError | None:
-        """Try to create a topic; returns the error if that failed."""
+        """Try to create a topic. Return the error, or None on success."""
         image, config = self._metadata.image, self._config
-        # Count brokers that are down, too: otherwise a topic that is created meanwhile would lack a replica
-        # for ever. They catch up later, and while most brokers are down nothing can be created anyway.
+        # Count brokers that are down, too. Otherwise a topic created during an outage would permanently have
+        # too few replicas. Those brokers catch up later, and while most brokers are down no topic can be
+        # created anyway.
         replication = min(internal_replication(image.topics.values()), len(image.brokers))
         try:
             await self._metadata.call(
@@ -66,5 +72,5 @@ class InternalTopics:
                 )
             )
         except RaftlogError as error:
-            return error  # also TopicExists: then this broker will know it soon
+            return error  # may be TopicExists, in which case this broker will see the topic soon
         return None

@@ -1,8 +1,8 @@
-"""The topics in which brokers keep state of their own: consumer groups and transactions.
+"""The internal topics, in which brokers store the state of consumer groups and transactions.
 
-A group or a transactional id belongs to the partition that its name hashes to, and the leader of that
-partition is its coordinator. So these topics are created once, on first use, and keep their number of
-partitions. Users can neither create, delete, write nor read them.
+A group or transactional id belongs to the partition that its name hashes to, and the leader of that partition
+is its coordinator. These topics are therefore created once, on first use, and their partition count never
+changes. Users cannot create, delete, write or read them.
 """
 
 from __future__ import annotations
@@ -22,13 +22,17 @@ COORDINATOR_TOPICS: Final = (GROUPS_TOPIC, TRANSACTIONS_TOPIC)
 
 
 def partition_of(name: str, partitions: int) -> int:
-    """The partition of ``__groups`` that a group of that name belongs to, or of ``__transactions`` for a
-    transactional id: Kafka's rule for records with that key."""
+    """Return the partition of ``__groups`` or ``__transactions`` that owns a group or transactional id.
+
+    The name is hashed in the same way as Kafka hashes a record key.
+    """
     return (murmur2(name.encode()) & 0x7FFFFFFF) % partitions
 
 
 def check_reserved(name: str, internal: bool) -> None:
-    """Raise InvalidTopic if a user's request names an internal topic, or a broker's request any other."""
+    """Raise InvalidTopic if a user's request names an internal topic, or an internal request names another
+    topic.
+    """
     if internal and name not in COORDINATOR_TOPICS:
         raise InvalidTopic(f"there is no internal topic {name!r}")
     if not internal and name in (METADATA_TOPIC, *COORDINATOR_TOPICS):
@@ -36,6 +40,6 @@ def check_reserved(name: str, internal: bool) -> None:
 
 
 def internal_topic(image: MetadataState, name: str) -> Topic | None:
-    """The internal topic of that name, if it exists."""
+    """Return the internal topic with this name, or None if it does not exist."""
     found = image.topics.get(name)
     return found if found is not None and found.internal else None

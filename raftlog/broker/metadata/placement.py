@@ -1,16 +1,17 @@
-"""Where the replicas of a new topic go: a pure function of what the brokers hold already.
+"""Places the replicas of a new topic, as a pure function of what the brokers already hold.
 
-Priorities, each of which decides only what the earlier ones leave open:
+The criteria are, in order of priority (later ones only break ties):
 
-1. replicas of a partition on distinct nodes (a node is what fails together), as far as there are nodes;
-2. spread over zones as evenly as possible;
-3. the broker with the fewest replicas;
-4. of the next few in turn, the broker that shares the fewest partitions with those chosen: when one fails,
-   its load spreads;
-5. the broker that has waited longest.
+1. Put a partition's replicas on distinct nodes, if there are enough. A node is the unit of failure.
+2. Spread the replicas over zones as evenly as possible.
+3. Prefer the broker with the fewest replicas.
+4. Among the next few candidates, prefer the broker that shares the fewest partitions with the brokers
+   already chosen, so that the load of a failed broker is spread widely.
+5. Prefer the broker that was chosen least recently.
 
-Then the preferred leaders are chosen so evenly that no broker has two more than another one that could take
-one over. The time for a replica does not grow with the number of brokers, only with that of zones.
+The preferred leaders are then balanced until no broker leads two more partitions than another broker that
+could take one of them over. The time to place a replica grows with the number of zones, but not with the
+number of brokers.
 """
 
 from __future__ import annotations
@@ -24,35 +25,36 @@ from typing import Final
 from raftlog.errors import ConfigError, InvalidReplicationFactor
 
 _COMPARED_MAX: Final = 6
-"""So many of a zone's least loaded brokers are compared for one replica."""
+"""The maximum number of a zone's least loaded brokers that are compared when placing one replica."""
 
 
 @dataclass(frozen=True, slots=True)
 class BrokerInfo:
-    """A broker that may be given replicas, with what it holds now."""
+    """A candidate broker for new replicas, with its current load."""
 
     id: int
     node_id: str
     zone: str = ""
     replicas: int = 0
     leaders: int = 0
-    """Partitions whose preferred leader it is."""
+    """The number of partitions for which this broker is the preferred leader."""
 
 
 def stand_ins(
     others: Sequence[BrokerInfo], usable: int, factor: int, alive: Container[int], draining: Container[int]
 ) -> list[BrokerInfo]:
-    """Brokers that make up for too few that run and stay; none if they cannot.
+    """Choose fallback brokers if too few usable ones exist. Return an empty list if that would not suffice.
 
-    First come those that are down and will catch up, then those that drain. One that was drained and is down
-    has probably left for good, so such brokers never hold half of a partition's replicas.
+    Brokers that are down and will catch up later are preferred to draining ones. A broker that is both
+    draining and down has probably left permanently, so such brokers always hold less than half of a
+    partition's replicas.
 
     Args:
-        others: the brokers that are down or drain.
-        usable: how many run and stay.
-        factor: replicas of each partition.
-        alive: ids.
-        draining: ids.
+        others: The brokers that are down or draining.
+        usable: The number of brokers that are running and not draining.
+        factor: The replication factor.
+        alive: The ids of the running brokers.
+        draining: The ids of the draining brokers.
     """
     ranked = sorted(others, key=lambda each: (each.id in draining, each.id not in alive, each.replicas))
     chosen = ranked[: max(factor - usable, 0)]
@@ -66,16 +68,16 @@ def place_replicas(
     """Choose brokers for the partitions of a new topic.
 
     Args:
-        partitions: how many, at least 1.
-        replication_factor: replicas of each.
-        brokers: candidates, in any order.
+        partitions: The number of partitions, at least 1.
+        replication_factor: The number of replicas per partition.
+        brokers: The candidate brokers, in any order.
 
     Returns:
-        For each partition the broker ids, the preferred leader first. Equal arguments give equal placements.
+        The broker ids of each partition, with the preferred leader first. The result is deterministic.
 
     Raises:
-        InvalidReplicationFactor: below 1, or above the number of brokers.
-        ConfigError: fewer than 1 partition.
+        InvalidReplicationFactor: The factor is below 1 or above the number of brokers.
+        ConfigError: ``partitions`` is below 1.
     """
     if partitions < 1:
         raise ConfigError(f"a topic has at least 1 partition, not {partitions}")
@@ -93,21 +95,23 @@ def place_replicas(
 
 
 class _Queues:
-    """The brokers of each zone, in the order in which they should get replicas."""
+    """The brokers of each zone, in the order in which they should receive replicas."""
 
     def __init__(self, brokers: Sequence[BrokerInfo]) -> None:
         self._zones: dict[str, list[tuple[int, int, int, str]]] = {}
-        """Zone -> (replicas, turn, id, node) of its brokers, sorted."""
+        """For each zone, a sorted list of (replica count, when last chosen, broker id, node id)."""
         for turn, broker in enumerate(brokers):
             self._zones.setdefault(broker.zone, []).append((broker.replicas, turn, broker.id, broker.node_id))
         for queue in self._zones.values():
             queue.sort()
         self._turn = len(brokers)
         self._shared: dict[int, dict[int, int]] = {broker.id: {} for broker in brokers}
-        """Broker -> another one -> how many of the new partitions both have."""
+        """``_shared[a][b]`` is the number of new partitions that have replicas on both broker a and
+        broker b.
+        """
 
     def take(self, count: int) -> list[int]:
-        """Brokers for one partition."""
+        """Choose ``count`` brokers for one partition."""
         chosen: list[int] = []
         nodes: list[str] = []
         zones: list[str] = []
@@ -128,7 +132,7 @@ class _Queues:
         return chosen
 
     def _find_best(self, chosen: list[int], nodes: list[str], zones: list[str]) -> tuple[str, int]:
-        """(zone, position in its queue) of the next broker for a partition that has these so far."""
+        """Return the zone and queue position of the best next broker, given a partition's choices so far."""
         best: tuple[int, int, int, int, int, str, int] | None = None
         for zone, queue in self._zones.items():
             in_zone, compared = zones.count(zone), 0
@@ -149,12 +153,13 @@ class _Queues:
 
 
 def _choose_leaders(placement: list[list[int]], leaders: dict[int, int]) -> None:
-    """Move a leader to the front of each partition's list, then even out along chains of partitions.
+    """Put a preferred leader first in each partition's broker list, then balance the leaders along chains.
 
-    A chain hands leadership from a broker to a follower of one of its partitions, from there on likewise,
-    and ends at a broker with at least two fewer than the first: it lowers the first by one and raises the
-    last by one. When no chain is left, no placement of leaders on these replicas is more even (Harvey et
-    al., "Semi-matchings for bipartite graphs and load balancing", 2003).
+    A chain moves one leadership from a broker to a follower of that partition, then one from that follower to
+    the next broker, and so on. It ends at a broker that leads at least two fewer partitions than the first
+    one. The first broker thus loses one leadership and the last gains one. When no chain is left, no choice
+    of leaders among these replicas is more balanced (Harvey et al., "Semi-matchings for bipartite graphs and
+    load balancing", 2003).
     """
     led: dict[int, dict[int, list[int]]] = {broker_id: {} for broker_id in leaders}
     for index, brokers in enumerate(placement):
@@ -174,16 +179,18 @@ def _choose_leaders(placement: list[list[int]], leaders: dict[int, int]) -> None
 def _hand_over(
     led: dict[int, dict[int, list[int]]], leaders: dict[int, int], giver: int, done: set[int]
 ) -> None:
-    """Carry out the shortest chain from ``giver`` that evens out, found breadth first. If there is none, no
-    broker that it reaches has one, or is the way to one: these are added to ``done``.
+    """Move one leadership away from ``giver`` along the shortest chain that improves the balance.
+
+    The chain is found by breadth-first search. If there is none, then no broker that the search reached can
+    start or be part of such a chain, so all of them are added to ``done``.
 
     Args:
-        led: broker -> the partitions that it leads, by index.
-        leaders: broker -> how many it leads, those of other topics included.
-        giver: leads as many as any that is not done.
-        done: brokers that stay as they are.
+        led: The partitions that each broker leads, by broker id and partition index.
+        leaders: The number of partitions that each broker leads, including those of other topics.
+        giver: A broker that leads at least as many partitions as any other broker that is not in ``done``.
+        done: The brokers whose leaderships no longer change.
     """
-    reached: dict[int, tuple[int, int] | None] = {giver: None}  # broker -> (from whom, which partition)
+    reached: dict[int, tuple[int, int] | None] = {giver: None}  # broker -> (previous broker, partition)
     queue = deque([giver])
     while queue:
         holder = queue.popleft()
@@ -204,7 +211,7 @@ def _hand_over(
 def _hand_back(
     led: dict[int, dict[int, list[int]]], reached: dict[int, tuple[int, int] | None], taker: int
 ) -> None:
-    """Carry out a chain, from its end."""
+    """Transfer the leaderships along a chain, starting at its last broker."""
     while (link := reached[taker]) is not None:
         holder, index = link
         brokers = led[taker][index] = led[holder].pop(index)

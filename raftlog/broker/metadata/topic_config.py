@@ -1,7 +1,7 @@
-"""Checks the settings of topics: of new ones, and of those that are in use.
+"""Validates the settings of new topics, and changes to the settings of existing topics.
 
-Running replicas take over what changes, except for what is in their ReplicaSpec, which is fixed when a
-replica is created.
+Running replicas pick up changed settings. The exceptions are the settings in their ReplicaSpec, which is
+fixed when a replica is created.
 """
 
 from __future__ import annotations
@@ -52,36 +52,39 @@ LEVELS: Final[dict[str, int]] = {
     "segment.index.bytes": 2,
     "segment.jitter.ms": 2,
 }
-"""Setting -> the feature level from which on topics may have it. A broker does not run a topic with a setting
-that it does not know, so a new setting needs the level of the release that brings it."""
+"""The minimum feature level at which a topic may have each setting.
+
+A broker does not run a topic that has an unknown setting, so a new setting must require the feature level of
+the release that introduces it.
+"""
 _LONG_INTERVAL_LEVEL: Final = 2
-"""From this level on ``flush_interval_ms`` may be above ``FLUSH_INTERVAL_MS_MAX``."""
+"""The feature level from which ``flush_interval_ms`` may exceed ``FLUSH_INTERVAL_MS_MAX``."""
 _FLUSH_ARCHIVE_LEVEL: Final = 6
 _FIXED: Final = {
     "segment_bytes": "all replicas of a partition cut its log into the same segments",
     "flush": "replicas must know after a power cut whether they may lack acknowledged records",
     "flush_interval_ms": "it is part of each replica's manifest",
 }
-"""Setting -> why it cannot change."""
+"""The settings that cannot be changed after a topic is created, each with the reason."""
 
 
 def explicit_config(settings: TopicConfig) -> dict[str, Any]:
-    """The settings that were set explicitly, as the metadata hold them."""
+    """Return only the explicitly set settings, in the form in which the metadata stores them."""
     return settings.model_dump(exclude_unset=True, mode="json")
 
 
 def changed_config(topic: Topic, changes: Mapping[str, Any], replace: bool = False) -> dict[str, Any]:
-    """Change the settings of a topic that is in use.
+    """Compute the settings of an existing topic after a change.
 
     Args:
-        changes: setting -> value; None: its default.
-        replace: settings that are not named get their defaults, except those that cannot change.
+        changes: The new value of each setting. None resets a setting to its default.
+        replace: If True, settings that are not in ``changes`` are reset too, except for the immutable ones.
 
     Returns:
-        All settings that are set explicitly then.
+        All settings that are explicitly set after the change.
 
     Raises:
-        ConfigError: a value is invalid, or cannot change any more.
+        ConfigError: A value is invalid, or the setting cannot be changed after the topic is created.
     """
     before = TopicConfig.model_validate(topic.config)
     given = {name: value for name, value in changes.items() if value is not None}
@@ -104,8 +107,7 @@ def changed_config(topic: Topic, changes: Mapping[str, Any], replace: bool = Fal
 
 
 def check_insync(settings: TopicConfig, replicas: int) -> None:
-    """Raise ConfigError if acknowledged records would be on fewer replicas than the topic's settings
-    promise."""
+    """Raise ConfigError if ``min.insync.replicas`` promises more copies than a majority of the replicas."""
     promised, majority = int(settings.kafka_value("min.insync.replicas")), replicas // 2 + 1
     if promised > majority:
         raise ConfigError(
@@ -122,15 +124,15 @@ def plan_change(
     *,
     archive: str | None = None,
 ) -> SetTopicConfig:
-    """The command that changes the settings of a topic, see :func:`changed_config`.
+    """Build the command that changes a topic's settings. See :func:`changed_config`.
 
     Args:
-        archive: with which this broker was started.
+        archive: The archive URL that this broker was started with, if any.
 
     Raises:
-        Busy: as :func:`check_archive`.
-        ConfigError, UnknownTopic.
-        NeedsUpgrade: some brokers may not know it, or one of the settings.
+        Busy: The cluster does not use its archive yet. See :func:`check_archive`.
+        ConfigError, UnknownTopic: The change is invalid, or the topic does not exist.
+        NeedsUpgrade: Some brokers may not support the command or one of the settings.
     """
     command = SetTopicConfig(topic.topic_id, changed_config(topic, changes, replace))
     refusal = state.check(command)
@@ -142,14 +144,15 @@ def plan_change(
 
 
 def check_archive(config: Mapping[str, Any], state: MetadataState, archive: str | None) -> None:
-    """Check that there is an archive if records are to be acknowledged when it has them.
+    """Check that the cluster has an archive if the topic uses ``flush="archive"``.
 
     Args:
-        archive: with which this broker was started. The cluster has it a moment later.
+        archive: The archive URL that this broker was started with. It reaches the metadata shortly after the
+            start.
 
     Raises:
-        ConfigError: there is none.
-        Busy: not yet.
+        ConfigError: No archive is configured.
+        Busy: An archive is configured, but is not in the metadata yet.
     """
     if config.get("flush") == "archive" and not state.archive:
         if archive is not None:
@@ -158,7 +161,7 @@ def check_archive(config: Mapping[str, Any], state: MetadataState, archive: str 
 
 
 def check_level(config: Mapping[str, Any], level: int) -> None:
-    """Raise NeedsUpgrade if brokers of a cluster at this feature level may not know the settings."""
+    """Raise NeedsUpgrade if the settings need a higher feature level than ``level``."""
     needed = {name: LEVELS[name] for name in config}
     if config.get("flush_interval_ms", 0) > FLUSH_INTERVAL_MS_MAX:
         needed["this flush_interval_ms"] = _LONG_INTERVAL_LEVEL

@@ -1,7 +1,7 @@
-"""Topics as clients are told of them.
+"""Builds and caches the topic descriptions in metadata responses.
 
-While partitions have no leader, which may be thousands at once, clients ask for them again and again. So only
-what has changed since the last answer is made anew.
+Clients poll for metadata while partitions have no leader, which may affect thousands of partitions at once.
+Only the rows that have changed since the previous response are therefore rebuilt.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from raftlog.state.image import Partition, Topic
 
 
 def row_of_new(topic: Topic) -> TopicRow:
-    """A topic whose leaders are not known yet."""
+    """Describe a new topic, whose leaders are not known yet."""
     return _topic_row(topic, [_partition_row(partition, -1, 0) for partition in topic.partitions])
 
 
 @dataclass(frozen=True, slots=True)
 class _Told:
-    """What clients were last told of a topic."""
+    """The cached description of a topic, with the topic and leader table revision that it was built from."""
 
     topic: Topic
     revision: int
@@ -31,12 +31,13 @@ class _Told:
 
 
 class TopicRows:
-    """Describes topics.
+    """Describes topics for metadata responses, and caches the descriptions.
 
     Args:
-        existing: returns all topics by name.
-        leaders: says which replicas of the broker have changed.
-        replicas: those that run on it, by id. Native clients hear only what these know themselves.
+        existing: Returns all topics, by name.
+        leaders: Reports which of this broker's replicas have changed.
+        replicas: The replicas that run on this broker, by id. Native clients are only told the leaders that
+            these replicas know at first hand.
     """
 
     def __init__(
@@ -51,7 +52,9 @@ class TopicRows:
         self._told: dict[bytes, _Told] = {}
 
     def row(self, topic: Topic) -> TopicRow:
-        """A topic with the leaders that the broker knows. The caller must not change it."""
+        """Describe a topic, with the leaders that this broker knows. The caller must not modify the
+        result.
+        """
         told, revision = self._told.get(topic.topic_id), self._leaders.revision
         if told is not None and told.revision == revision and told.topic is topic:
             return told.row
@@ -60,7 +63,7 @@ class TopicRows:
         else:
             rows = self._renewed(told, topic)
         row = _topic_row(topic, rows)
-        if len(self._told) > len(self._existing()):  # some were deleted
+        if len(self._told) > len(self._existing()):  # the cache still holds deleted topics
             self._told.clear()
         self._told[topic.topic_id] = _Told(topic, revision, row)
         return row

@@ -1,12 +1,12 @@
-"""Which brokers vote on the metadata: those that are least likely to be lost together.
+"""Chooses the voters of the metadata group: the brokers that are least likely to fail together.
 
-Priorities, each of which decides only what the earlier ones leave open:
+The criteria are, in order of priority (later ones only break ties):
 
-1. brokers that are there;
-2. not on nodes that may be taken away;
-3. on different nodes;
-4. spread over zones;
-5. who votes already, above all the leader.
+1. Prefer brokers that are reachable.
+2. Avoid transient nodes, such as spot instances.
+3. Use different nodes.
+4. Spread the voters over zones.
+5. Keep the current voters, especially the leader.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ METADATA_VOTERS_MAX: Final = 5
 
 
 class Site(NamedTuple):
-    """A member of the metadata group, and where it is."""
+    """A member of the metadata group, with its location and availability."""
 
     member: int
     is_absent: bool
@@ -30,12 +30,13 @@ class Site(NamedTuple):
 
 
 def choose_voters(voters: Sequence[Site], others: Sequence[Site], leader: int) -> list[int]:
-    """The members that should vote next: more if there are too few, else with one exchanged if that helps.
+    """Return the next set of voters. Add voters if there are too few, or else swap one if that lowers the
+    risk.
 
     Args:
-        voters: who votes now.
-        others: who could, in the order of preference.
-        leader: the member that leads.
+        voters: The current voters.
+        others: The members that could become voters, in order of preference.
+        leader: The member that leads the group.
     """
     chosen, left = list(voters), list(others)
     while len(chosen) < METADATA_VOTERS_MAX and left:
@@ -53,7 +54,10 @@ def choose_voters(voters: Sequence[Site], others: Sequence[Site], leader: int) -
 
 
 def _unlike(others: Sequence[Site], voters: Sequence[Site]) -> list[Site]:
-    """The first of each kind: among a thousand brokers only a few differ in what counts."""
+    """Return one candidate from each class of equivalent candidates.
+
+    Even among a thousand brokers, only a few differ in ways that affect the choice.
+    """
     nodes, zones = {site.node_id for site in voters}, {site.zone for site in voters}
     kinds: dict[object, Site] = {}
     for site in others:
