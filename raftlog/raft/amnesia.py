@@ -1,56 +1,60 @@
-"""Replicas that may have lost entries which they had acknowledged (*partial amnesia*, in the terms of
-Cristian 1991).
+"""Rules for *amnesiac* replicas, which may have lost entries that they had acknowledged (*partial amnesia*,
+in the terms of Cristian 1991).
 
-With ``flush="interval"`` an entry is acknowledged when it is written. If the machine or its file system fails
-before the sync, the replica comes back with a shorter log. Term, vote and configurations are always synced,
-and the log is a prefix of what it was. Let T be the replica's term when it comes back, and e an entry that
-was committed with its acknowledgement: e's term is at most T.
+With ``flush="interval"``, an entry is acknowledged as soon as it is written. If the machine or its file
+system fails before the sync, the replica restarts with a shorter log. The term, the vote and configurations
+are always synced, and the log is a prefix of what it was. Let T be the replica's term when it restarts, and
+let e be an entry that was committed with its acknowledgement. The term of e is at most T.
 
-*While a replica is amnesiac it grants no vote and does not campaign.* So it gave each of its votes while it
-held everything that it had acknowledged, and the proof of leader completeness (Raft section 5.4.3) holds:
-each leader of a later term than e's has e. The leader of e's own term has e anyway. The replica refuses terms
-below T, so every leader that it still follows is one of these.
+*While a replica is amnesiac, it grants no vote and does not campaign.* It therefore cast each of its votes
+while it held everything that it had acknowledged, and the proof of leader completeness (Raft section 5.4.3)
+holds: every leader of a later term than e's has e. The leader of e's own term has e in any case. The replica
+rejects terms below T, so every leader that it still follows is one of these leaders.
 
-*It may acknowledge entries.* An acknowledgement says that its log agrees with this leader's up to an index.
-That is true again for what was written since, and the leader needs it to make progress.
+*An amnesiac replica may acknowledge entries.* An acknowledgement says that its log matches this leader's up
+to an index. This is true for whatever was written after the restart, and the leader needs the acknowledgement
+to make progress.
 
-*It is no longer amnesiac* once its log has reached an index c for which both of these hold:
+*The replica stops being amnesiac* once its log has reached an index c for which both of these hold:
 
-- The leader of its term sent c as the commit index in an AppendRequest, after it had learned of this
-  incarnation. A leader then discards what the former incarnation acknowledged (``RawNode.peer_restored`` with
-  ``forgot``), so what it commits later does not rest on that. The commit index in a heartbeat does not
-  suffice: it is limited to what this follower acknowledged, and more may be committed.
-- The entry at c is of that leader's own term. Until a new leader has committed its no-op, its commit index
-  may be lower than that of earlier leaders. All entries of earlier terms are below the no-op.
+- The leader of its term sent c as the commit index in an AppendRequest, after it had learned of the replica's
+  restart (its new incarnation). At that point a leader discards what the previous incarnation acknowledged
+  (``RawNode.peer_restored`` with ``forgot``), so later commits do not depend on those acknowledgements. The
+  commit index in a heartbeat is not enough: it is capped at what this follower acknowledged, and more may be
+  committed.
+- The entry at c belongs to that leader's own term. Until a new leader has committed its no-op, its commit
+  index may be lower than that of earlier leaders. All entries of earlier terms are below the no-op.
 
-Then c is at or above every e. Answers to heartbeats tell a leader that a follower is amnesiac. It then sends
-that follower its commit index, so no new entries are needed for this.
+Then c is at or above every e. Heartbeat responses tell a leader that a follower is amnesiac. The leader then
+sends that follower its commit index, so the follower can recover without any new entries.
 
-*If a configuration has only one or two voters*, an amnesiac one votes at once. Every quorum consists of all
-voters, so nobody is elected without the vote of the other one, which has e; and if there is only one, no
-other replica holds more.
+*If a configuration has only one or two voters*, an amnesiac replica votes immediately. Every quorum consists
+of all voters, so no candidate is elected without the vote of the other voter, which has e. If there is only
+one voter, no other replica holds more than it does.
 
-*If a majority is amnesiac*, nobody can be elected. Only the host can end that, if its user has allowed that
-entries may be lost (``RawNode.accept_loss``).
+*If a majority is amnesiac*, no leader can be elected. Only the host can resolve this, and only if the user
+has accepted that entries may be lost (``RawNode.accept_loss``).
 
 Replicas in doubt
 -----------------
 
-Where entries are synced before they are acknowledged, the end of a journal can still be damaged, and damage
-there can look like a write that a power cut interrupted. Storage drops that end in both cases, keeps the
-terms and votes in it, and says so (``RecoveredLog.is_doubtful``). After a power cut of all machines several
-replicas may be in doubt, most of them without a reason, and they must not wait for ever.
+Even where entries are synced before they are acknowledged, the end of the journal (WAL) can be damaged, and
+damage there can look like a write that a power failure interrupted. In both cases storage drops that end,
+keeps the terms and votes in it, and reports this (``RecoveredLog.is_doubtful``). After a power failure of all
+machines, several replicas may be in doubt although most of them have lost nothing, and they must not wait
+forever.
 
 A replica *in doubt* is amnesiac, with one difference: it may campaign, and it *consents* to candidates whose
-logs are at least as up to date as what it has. A consent binds like a vote, so there is at most one leader in
-a term. A candidate needs votes and consents of a majority, and moreover, in each half of its configuration,
+logs are at least as up to date as its own. A consent is as binding as a vote, so there is at most one leader
+in a term. A candidate needs votes and consents from a majority. In addition, in each half of its
+configuration, it needs either
 
-- votes of so many voters, consents not counted, that every majority has one of them: that voter has e, as in
-  Raft's proof; or
-- votes or consents of *all* voters. Then it has e if any voter still has it.
+- enough full votes (not counting consents) that every majority includes one of those voters. That voter has
+  e, as in Raft's proof; or
+- votes or consents from *all* voters. The candidate then has e if any voter still has it.
 
-So an entry is lost only if every replica that acknowledged it has lost it. A replica that is elected has all
-that is left to have, and is in doubt no longer.
+An entry is therefore lost only if every replica that acknowledged it has lost it. A replica that is elected
+has every entry that still exists, and is no longer in doubt.
 """
 
 from __future__ import annotations
@@ -64,17 +68,22 @@ UNKNOWN_INDEX = -1
 
 
 def is_amnesiac(recovered: RecoveredLog, confs: ConfStack, commit: int) -> bool:
-    """Whether a recovered replica must be treated as amnesiac."""
+    """Return whether a recovered replica must be treated as amnesiac (it may have lost acknowledged entries).
+
+    With at most two voters it need not be, because every quorum then includes all voters.
+    """
     return recovered.amnesiac and any(
         len(half) > 2 for conf in confs.possible(commit) for half in (conf.voters, conf.outgoing)
     )
 
 
 def on_leader_commit(node: Node, commit: int) -> None:
-    """The leader of this term has committed up to ``commit``.
+    """Record the commit index that this term's leader has sent to an amnesiac replica, as its catch-up
+    target.
 
-    The first index that the leader sends remains the goal until the log reaches it; otherwise a busy leader
-    would always be ahead. If the entry there is of an earlier term, a later index replaces it.
+    The first index that the leader sends remains the target until the log reaches it. Otherwise a busy leader
+    would always stay ahead. If the entry at the target belongs to an earlier term, a later index replaces the
+    target.
     """
     end_if_caught_up(node)
     if node.catch_up_index == UNKNOWN_INDEX or _is_reached(node):
@@ -83,8 +92,10 @@ def on_leader_commit(node: Node, commit: int) -> None:
 
 
 def end_if_caught_up(node: Node) -> None:
-    """End the amnesia if the log has caught up. Called when the leader sends its commit index, and after a
-    sync."""
+    """Clear the amnesiac state if the log has caught up with the leader.
+
+    This is called when the leader sends its commit index, and after a sync.
+    """
     if (
         node.catch_up_index == UNKNOWN_INDEX
         or not _is_reached(node)
@@ -98,8 +109,11 @@ def end_if_caught_up(node: Node) -> None:
 
 
 def accept_loss(node: Node, silence_ms: int) -> bool:
-    """Let this replica vote although entries may be lost, unless it has heard a leader within ``silence_ms``.
-    Returns whether it is an ordinary replica now."""
+    """Allow this replica to vote although entries may be lost, unless it has heard from a leader within
+    ``silence_ms``.
+
+    Returns True if the replica is not amnesiac afterwards.
+    """
     if node.amnesiac and node.now_ms - node.leader_heard_ms >= silence_ms:
         end(node)
         node.arm_election()
@@ -107,13 +121,16 @@ def accept_loss(node: Node, silence_ms: int) -> bool:
 
 
 def end(node: Node) -> None:
-    """The replica lacks nothing any more, or nothing that anybody has."""
+    """Clear the amnesiac state, because the replica now has every committed entry that still exists."""
     node.amnesiac = node.in_doubt = False
     node.catch_up_index = UNKNOWN_INDEX
 
 
 def election_result(node: Node) -> VoteResult:
-    """The result of this node's campaign so far, its own vote included."""
+    """Return the result of this node's campaign so far, including its own vote.
+
+    Support from in-doubt replicas counts only under the extra conditions in the module's docstring.
+    """
     conf, votes = node.confs.current, node.votes
     result = vote_result(conf, votes)
     unsure = {*node.consents, node.id} if node.in_doubt else node.consents

@@ -6,7 +6,7 @@
     ───── enter ──────────▶ ───── leave, once committed ───────────▶
                             every decision needs both majorities
 
-Entering and leaving are ordinary log entries, in force as soon as they are appended. When the joint
+Both steps are ordinary log entries, which take effect as soon as they are appended. When the joint
 configuration is committed, the leader appends the entry that leaves it. A new leader that finds the group in
 a joint phase does the same.
 """
@@ -21,14 +21,15 @@ from raftlog.raft.types import ConfState
 
 
 def enter(current: ConfState, voters: Iterable[int], learners: Iterable[int], version: int = 0) -> ConfState:
-    """Begin a change from ``current``, which is not joint, to these voters and learners.
+    """Return the configuration that begins a change from ``current`` to the given voters and learners.
 
-    If only learners change, this is the whole change, because they do not count in quorums. A voter that
-    becomes a learner remains a voter in the outgoing half until the joint phase ends.
+    ``current`` must not be joint. If only the learners change, the change takes a single step, because
+    learners do not count in quorums. A voter that becomes a learner remains a voter in the outgoing half
+    until the joint phase ends.
 
     Raises:
-        ConfigError: no voter, an id twice or below 1, a new voter that is not a learner yet (it would count
-            before it has the log), or nothing to change.
+        ConfigError: There are no voters, an id is duplicated or below 1, nothing would change, or a new voter
+            is not a learner yet (it would count in quorums before it has the log).
     """
     ensure(not current.is_joint, current)
     new_voters, new_learners = tuple(sorted(voters)), tuple(sorted(learners))
@@ -57,7 +58,7 @@ def enter(current: ConfState, voters: Iterable[int], learners: Iterable[int], ve
 
 
 def leave(joint: ConfState) -> ConfState:
-    """The configuration that ends a joint phase."""
+    """Return the configuration that ends a joint phase."""
     ensure(joint.is_joint, joint)
     learners = tuple(sorted({*joint.learners, *joint.learners_next}))
     return ConfState(joint.voters, learners, version=joint.version)

@@ -1,4 +1,4 @@
-"""What a Raft node is created with: its settings, and what storage has recovered of its log."""
+"""The inputs for creating a Raft node: its settings, and the log that storage has recovered."""
 
 from __future__ import annotations
 
@@ -10,40 +10,47 @@ from raftlog.raft.types import ConfState, Entry, HardState
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """Settings of one node. Times are milliseconds, sizes are bytes of whole frames.
+    """The settings of one Raft node. Times are in milliseconds, and sizes count whole encoded entries in
+    bytes.
 
     Raises:
-        ConfigError: a value out of its range.
+        ConfigError: A value is out of range.
     """
 
     id: int
-    """The replica id, above 0."""
+    """The replica id, which must be above 0."""
     election_timeout_ms: int = 1000
-    """Each timeout is drawn uniformly from [t, 2t). t is also the length of a lease and the time in which a
-    leader must hear from a quorum (CheckQuorum)."""
+    """The base election timeout t. Each actual timeout is drawn uniformly from [t, 2t). The value t is also
+    the length of a leader lease, and the time within which a leader must hear from a quorum (CheckQuorum).
+    """
     heartbeat_ms: int = 100
     append_bytes_max: int = 1 << 20
-    """Limit for the entries of one AppendRequest; one entry is sent whatever its size."""
+    """The maximum size of the entries in one AppendRequest. At least one entry is sent, whatever its size."""
     inflight_messages_max: int = 16
     inflight_bytes_max: int = 8 << 20
-    """Limits for entries that one follower has not acknowledged. A single larger entry is sent when nothing
-    else is in flight."""
+    """The maximum number of messages and bytes that a follower has been sent but has not acknowledged. A
+    single larger entry is sent when nothing else is in flight.
+    """
     uncommitted_bytes_max: int = 64 << 20
-    """``propose`` raises Busy if a leader has more uncommitted entries than this."""
+    """``propose`` raises Busy if the leader's uncommitted entries would exceed this number of bytes."""
     rank_delay_ms: int = 50
-    """When the connection to the leader is lost, the remaining voter of rank r campaigns after r times this,
-    plus a random time of up to this."""
+    """Staggers elections after the connection to the leader is lost. The remaining voters are ranked by id.
+    The voter of rank r campaigns after r times this delay, plus a random jitter of up to one more delay.
+    """
     quiet_after_ms: int = 0
-    """A group that was idle for this long becomes quiet; 0: never. Only for hosts that monitor the brokers of
-    its members and call ``RawNode.wake``."""
+    """A group quiesces (stops its heartbeats and timers) after it has been idle for this time. 0 disables
+    quiescence. Enable it only if the host monitors the members' brokers and calls ``RawNode.wake``.
+    """
     cache_bytes_max: int = 4 << 20
-    """Limit for entries that stay in memory for followers after they are durable and applied here. A quiet
-    group keeps none."""
+    """The maximum size of the entries that are kept in memory for followers after they are durable and
+    applied locally. A quiesced group keeps none.
+    """
 
     announce_commits: bool = True
-    """Tell followers at once that entries are committed. False: with the next entries or heartbeat, which
-    saves two messages per entry. Followers then apply entries up to a heartbeat later; all guarantees are the
-    same."""
+    """Whether the leader notifies followers immediately when entries are committed. If False, they learn it
+    with the next entries or heartbeat, which saves two messages per entry. Followers then apply entries up to
+    one heartbeat interval later, but all guarantees stay the same.
+    """
 
     def __post_init__(self) -> None:
         for name in (
@@ -69,7 +76,7 @@ class RaftConfig:
 
 @dataclass(frozen=True, slots=True)
 class RecoveredLog:
-    """What storage found of one replica's log. The log holds [first_index, last_index]::
+    """The state of one replica's log, as storage recovered it. The log holds [first_index, last_index]::
 
           prev_term        terms: one (first index, term) per run        tail: entries kept in memory
           prev_crc         ┌──────────────┬───────────────────┬──────────┬───────────┐
@@ -82,22 +89,27 @@ class RecoveredLog:
 
     hard_state: HardState
     confs: tuple[tuple[int, ConfState], ...]
-    """(index, configuration), oldest first; at least one, which is the initial one at index 0."""
+    """Pairs of (index, configuration), oldest first. There is at least one. The initial configuration has
+    index 0.
+    """
     first_index: int = 1
     prev_term: int = 0
     prev_crc: int = 0
-    """Term and crc of the entry at ``first_index - 1`` (0 and 0 for a new log)."""
+    """The term and CRC of the entry at ``first_index - 1``. Both are 0 for a new log."""
     terms: tuple[tuple[int, int], ...] = ()
     last_index: int = 0
     tail: tuple[Entry, ...] = ()
     applied: int = 0
-    """The host has already applied the entries up to here."""
+    """The host has already applied the entries up to this index."""
     last_crc: int = -1
     last_leader_time_ms: int = 0
-    """Of the last entry. They are used only if ``tail`` is empty: for a log that has entries, and for one
-    that is empty after a snapshot. Then the time is that of the entry at ``first_index - 1``, and its crc is
-    in ``prev_crc``."""
+    """The CRC and the log time of the last entry. Both are used only if ``tail`` is empty. If the whole log
+    is empty after a snapshot, the time is that of the entry at ``first_index - 1``, whose CRC is in
+    ``prev_crc``.
+    """
     amnesiac: bool = False
-    """Acknowledged entries may be missing at the log's end (see ``raftlog.raft.amnesia``)."""
+    """True if acknowledged entries may be missing from the end of the log (see ``raftlog.raft.amnesia``)."""
     is_doubtful: bool = False
-    """With ``amnesiac``: nothing is missing unless synced data were damaged."""
+    """Qualifies ``amnesiac``: if True, no entry is missing unless data was damaged after it had been
+    synced.
+    """

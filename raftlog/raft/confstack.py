@@ -1,13 +1,13 @@
-"""The configurations in a log: each takes effect when its entry is appended, and is undone if that entry is
-truncated.
+"""Tracks the configurations in a log. Each takes effect when its entry is appended, and is undone if that
+entry is truncated.
 
 ::
 
-    (0, initial)   (120, joint)   (131, final)        ← 131 is in force although it is not committed
+    (0, initial)   (120, joint)   (131, final)        ← 131 is in effect although it is not committed
                         commit ──▶                      truncation at 131 restores the joint one
 
-Thesis section 4.1: a server uses the latest configuration in its log, committed or not. Those before the
-latest committed one cannot take effect again, and are dropped.
+A server uses the latest configuration in its log, committed or not (thesis section 4.1). Configurations older
+than the latest committed one cannot take effect again, and are dropped.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def decode_conf(payload: Buffer) -> ConfState:
 
 
 class ConfStack:
-    """Configurations of one log, oldest first. ``current`` is the one in force."""
+    """The configurations of one log, oldest first. ``current`` is the one in effect."""
 
     __slots__ = ("_stack", "current")
 
@@ -47,19 +47,21 @@ class ConfStack:
 
     @property
     def current_index(self) -> int:
-        """Index of the entry that holds the configuration in force."""
+        """The index of the entry that holds the current configuration."""
         return self._stack[-1][0]
 
     def push(self, entry: Entry) -> None:
-        """A CONF entry was appended."""
+        """Make the configuration in a newly appended CONF entry the current one."""
         ensure(entry.kind == FrameKind.CONF, entry.kind)
         ensure(entry.index > self.current_index, entry.index, self.current_index)
         self.current = decode_conf(entry.payload)
         self._stack.append((entry.index, self.current))
 
     def truncate(self, index: int) -> bool:
-        """The entries from ``index`` on were truncated. Returns whether the configuration in force
-        changed."""
+        """Drop the configurations at ``index`` and above, after the log was truncated there.
+
+        Returns True if the current configuration changed.
+        """
         before = len(self._stack)
         while self._stack[-1][0] >= index:
             self._stack.pop()
@@ -67,16 +69,20 @@ class ConfStack:
         return len(self._stack) != before
 
     def at(self, index: int) -> ConfState:
-        """The configuration in force at ``index``, for a snapshot there. ``index`` must not be below the
-        oldest one kept."""
+        """Return the configuration that was in effect at ``index``, for a snapshot at that index.
+
+        ``index`` must not be below the index of the oldest configuration that is kept.
+        """
         for start, conf in reversed(self._stack):
             if start <= index:
                 return conf
         raise AssertionError(f"no configuration known at {index}: the oldest is at {self._stack[0][0]}")
 
     def possible(self, commit: int) -> Iterator[ConfState]:
-        """The configurations that may turn out to be in force: the one at ``commit`` and all later ones,
-        newest first."""
+        """Yield the configurations that may still end up in effect, newest first.
+
+        These are the configuration at ``commit`` and all later ones, which may yet be truncated.
+        """
         at = len(self._stack) - 1
         while self._stack[at][0] > commit:
             yield self._stack[at][1]
@@ -84,12 +90,12 @@ class ConfStack:
         yield self._stack[at][1]
 
     def forget_below(self, index: int) -> None:
-        """Entries up to ``index`` are applied: drop all configurations before the one in force there."""
+        """Drop all configurations older than the one in effect at ``index``, which must be applied."""
         while len(self._stack) > 1 and self._stack[1][0] <= index:
             del self._stack[0]
 
     def restore(self, index: int, conf: ConfState) -> None:
-        """A snapshot at ``index`` replaced the log."""
+        """Reset the stack to ``conf``, after a snapshot at ``index`` has replaced the log."""
         self._stack = [(index, conf)]
         self.current = conf
 

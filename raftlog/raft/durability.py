@@ -1,16 +1,16 @@
-"""Which appended entries, terms and votes are durable, and which messages must wait until they are.
+"""Tracks which appended entries, terms and votes are durable, and holds back messages that depend on them.
 
-Every Append handed to storage has a sequence; storage confirms sequences in order. A confirmation does not
-prove that the entry at some index i is durable, because the log may have been truncated and rewritten
-meanwhile::
+Every Append that is handed to storage has a sequence number, and storage confirms these numbers in order. A
+confirmation does not prove that the entry at some index i is durable, because the log may have been truncated
+and rewritten in the meantime::
 
     sequence 1   append (5, term 2)                 log: … (5,2)
     sequence 2   truncate at 5, append (5, term 3)  log: … (5,3)
     sequence 3   truncate at 5, append (5, term 2)  log: … (5,2)   ← the entry of sequence 1, written again:
                                                                   a crash now may leave (5,3) on disk
 
-So a truncation at index i limits what earlier unconfirmed sequences prove to i - 1. Here sequence 1 proves 4,
-and only sequence 3 proves 5.
+After a truncation at index i, earlier unconfirmed Appends therefore prove durability only up to i - 1. In the
+example, sequence 1 proves index 4, and only sequence 3 proves index 5.
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ from raftlog.raft.types import Message
 
 
 class Durability:
-    """Tracks the sequences of one node. The log is durable up to ``index``, and so are term and vote of
-    ``term``."""
+    """Tracks which of a node's writes storage has synced.
+
+    The log is durable up to ``index``. ``term`` is the newest term whose term number and vote are durable.
+    """
 
     __slots__ = ("_in_flight", "_waiting", "confirmed", "index", "last_sequence", "term", "unassigned")
 
@@ -31,13 +33,15 @@ class Durability:
         self.index = index
         self.term = term
         self.last_sequence = 0
-        """Sequence of the last Append given to storage."""
+        """The sequence number of the last Append that was handed to storage."""
         self.confirmed = 0
         self._in_flight: deque[list[int]] = deque()
-        """[sequence, last index it proves, term it proves], oldest first."""
+        """For each unconfirmed Append, oldest first: its sequence number, and the last index and the term
+        that are durable once it is synced.
+        """
         self._waiting: deque[tuple[int, Message]] = deque()
         self.unassigned: list[Message] = []
-        """Messages that wait for the next Append, which has no sequence yet."""
+        """Messages that wait for the next Append, which has no sequence number yet."""
 
     def hold(self, message: Message) -> None:
         """Hold ``message`` back until all changes so far are durable."""
@@ -45,19 +49,23 @@ class Durability:
 
     @property
     def is_idle(self) -> bool:
-        """Whether storage has nothing left to sync."""
+        """Whether storage has nothing left to sync and no message is being held back."""
         return self.confirmed == self.last_sequence and not self.unassigned
 
     def next_sequence(self, last_index: int, term: int) -> int:
-        """Another Append goes to storage. Once synced, it proves ``last_index`` and ``term``. Returns its
-        sequence."""
+        """Register a new Append and return its sequence number.
+
+        Once that Append is synced, ``last_index`` and ``term`` are durable.
+        """
         self.last_sequence += 1
         self._in_flight.append([self.last_sequence, last_index, term])
         return self.last_sequence
 
     def assign(self) -> list[Message]:
-        """Assign the messages held back since the last call to the last Append. Returns those that need not
-        wait."""
+        """Make the messages held back since the last call wait for the latest Append.
+
+        If that Append is already synced, the messages are returned instead, and can be sent immediately.
+        """
         messages, self.unassigned = self.unassigned, []
         if self.confirmed == self.last_sequence:
             return messages
@@ -65,7 +73,9 @@ class Durability:
         return []
 
     def confirm(self, sequence: int) -> list[Message]:
-        """Storage has synced ``sequence`` and all before it. Returns the messages that waited for that."""
+        """Record that storage has synced all Appends up to ``sequence``, and return the messages that were
+        waiting for them.
+        """
         ensure(
             sequence <= self.last_sequence,
             "never handed out",
@@ -86,7 +96,9 @@ class Durability:
         return released
 
     def truncate(self, index: int) -> None:
-        """The log was truncated from ``index`` on."""
+        """Lower the durable index, and that of pending Appends, after the log was truncated from ``index``
+        on.
+        """
         last = index - 1
         if self.index > last:
             self.index = last
@@ -95,7 +107,7 @@ class Durability:
                 flight[1] = last
 
     def reset(self, index: int) -> None:
-        """A durable snapshot at ``index`` replaced the log."""
+        """Set the durable index to ``index``, after a durable snapshot at that index has replaced the log."""
         for flight in self._in_flight:
             flight[1] = index
         self.index = index

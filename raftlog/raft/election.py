@@ -1,4 +1,4 @@
-"""Elections: PreVote, votes, leases, and who campaigns when.
+"""Elections: PreVote, votes, leader leases, and the order in which replicas campaign.
 
 ::
 
@@ -6,16 +6,18 @@
        ▲      connection lost       │            vote               │        votes        │
        └──── message of a leader, higher term, lost ◀───────────────┴──── no quorum ◀─────┘
 
-A pre-candidate changes nothing durable (thesis section 9.6): a replica that was cut off cannot raise the term
-of a healthy group. A candidate asks for votes only once its own term and vote are durable. Otherwise it could
-crash, forget its vote and lose entries that were not synced, campaign again in the same term with a shorter
-log, and be elected by answers to its first request.
+A pre-candidate changes no durable state (thesis section 9.6), so a partitioned replica cannot raise the term
+of a healthy group. A candidate requests votes only once its own term and vote are durable. Otherwise it could
+crash, forget its vote and lose unsynced entries, campaign again in the same term with a shorter log, and be
+elected by the responses to its first request.
 
-One candidate goes first, so that replicas agree also where all that are left have to: of several, the one
-with the longest log, then the one with the lowest id. In a new group the preferred leader campaigns first,
-and after a restart the replica that had voted for itself. The others give it an election timeout after each
-answer, in which only time counts that its broker has dealt with. They still vote for another one that asks
-them, because the first may be unable to win. Whoever votes for another replica gives up its own campaign.
+One candidate has priority, so that an election also succeeds when it needs the votes of all remaining
+replicas. Among several candidates, priority goes to the one with the longest log, then to the one with the
+lowest id. In a new group the preferred leader campaigns first. After a restart, the replica that had voted
+for itself does. The other replicas give that candidate one election timeout after each of their responses.
+Time in which the candidate's broker has not yet processed its incoming messages does not count. They still
+vote for another candidate that asks them, because the first one may be unable to win. A replica that votes
+for another one abandons its own campaign.
 """
 
 from __future__ import annotations
@@ -30,26 +32,27 @@ from raftlog.raft.quorum import VoteResult, is_voter, vote_result, voter_ids
 from raftlog.raft.types import TERM_MAX, Heartbeat, Role, VoteRequest, VoteResponse
 
 MemberTime: TypeAlias = Callable[[int], int]
-"""Replica id -> a time of the member's broker, see :func:`on_deadline`."""
+"""A function that maps a replica id to a timestamp about that replica's broker (see :func:`on_deadline`)."""
 
 
 def on_deadline(node: Node, late_ms: int, heard_ms: MemberTime, answered_ms: MemberTime) -> None:
-    """The election timer of a follower or candidate has expired.
+    """Handle the expiry of a follower's or candidate's election timer.
 
-    Whoever this node waits for may only be slow. If that member's broker is alive and has not yet dealt with
-    what it was sent, this node waits on, and sends nothing again, which would be more to do. So a busy broker
-    keeps its groups, and an election takes as long as it takes.
+    The member that this node is waiting for may merely be slow. If that member's broker is alive and has not
+    yet processed what it was sent, this node keeps waiting. It resends nothing, because that would add to the
+    load. A busy broker therefore keeps leading its groups, and a slow election is not restarted.
 
-    If the event loop stalled, heartbeats of the leader may be received but not processed yet: the node waits
-    once more, for a heartbeat's time. A node that cannot campaign keeps its leader: that leader may be quiet,
-    and nothing that such a node sends would wake it.
+    If the event loop stalled, heartbeats from the leader may have arrived without being processed yet, so the
+    node waits once more, for one heartbeat interval. A node that cannot campaign keeps its leader: that
+    leader may be quiesced, and nothing that such a node sends would wake it.
 
     Args:
-        node: a follower or candidate.
-        late_ms: how long ago the timer expired.
-        heard_ms: when a member's broker was last heard; 0: not lately, or the replica is out of service
-            there.
-        answered_ms: a member has answered whatever was sent to it by then, or never will.
+        node: A follower or candidate.
+        late_ms: How long ago the timer expired.
+        heard_ms: Returns when a member's broker was last heard from. Returns 0 if that was not recently, or
+            if the replica is out of service on that broker.
+        answered_ms: Returns a time such that every message sent to the member until then has either been
+            answered or never will be.
     """
     since = node.alive_since_ms
     if is_undecided(node, heard_ms, answered_ms):
@@ -71,9 +74,12 @@ def on_deadline(node: Node, late_ms: int, heard_ms: MemberTime, answered_ms: Mem
 
 
 def _leader_is_slow(node: Node, heard_ms: MemberTime, answered_ms: MemberTime) -> bool:
-    """The leader's broker is alive. Ask it for a pre-vote, and follow it until it has answered: a leader does
-    so with a heartbeat, and a replica that has stepped down with a vote. So a leader that no longer leads is
-    found out."""
+    """Return whether to keep following a silent leader whose broker is alive.
+
+    The node sends the leader a pre-vote request, and follows it until it responds. A leader responds with a
+    heartbeat, and a replica that has stepped down responds with a vote. This reveals a leader that no longer
+    leads.
+    """
     leader = node.leader
     if node.asked_ms:
         return answered_ms(leader) < node.asked_ms
@@ -83,8 +89,11 @@ def _leader_is_slow(node: Node, heard_ms: MemberTime, answered_ms: MemberTime) -
 
 
 def is_undecided(node: Node, heard_ms: MemberTime, answered_ms: MemberTime) -> bool:
-    """Whether this node is a candidate and voters on living brokers have yet to answer it. Those that never
-    will, because their replicas were not there yet, are asked again."""
+    """Return whether this node is campaigning and still expects responses from voters on live brokers.
+
+    In that case, the request is resent to voters that will never respond because their replicas did not exist
+    yet.
+    """
     if node.role is not Role.CANDIDATE and node.role is not Role.PRE_CANDIDATE:
         return False
     since = node.alive_since_ms
@@ -103,23 +112,27 @@ def is_undecided(node: Node, heard_ms: MemberTime, answered_ms: MemberTime) -> b
 
 
 def _may_be_elected(node: Node, answered_ms: int) -> bool:
-    """Whether the member that this node expects to lead has not yet had an election timeout for it. Only time
-    counts in which its broker has dealt with what came, and after it has got this node's answer."""
+    """Return whether the member that this node expects to become leader still has time to win its election.
+
+    The member gets one election timeout. That time starts when it has received this node's response, and
+    passes only as its broker processes incoming messages.
+    """
     if node.messages or not node.durability.is_idle:
         node.awaited_ms = node.now_ms
     return answered_ms < node.awaited_ms + node.config.election_timeout_ms
 
 
 def _goes_first(node: Node, message: VoteRequest) -> bool:
-    """Whether this node refuses a pre-vote because it campaigns itself, and the sender would disturb it.
+    """Return whether this node rejects a pre-vote because its own campaign has priority over the sender's.
 
-    Of two candidates with equal logs the one with the lower id goes first, if it can reach a majority. All
-    replicas go by this order. So where all that are left have to agree, they agree on the same one.
+    Of two candidates with equal logs, the one with the lower id has priority, provided that it can reach a
+    majority. All replicas use this order. When an election needs the votes of all remaining replicas, they
+    therefore agree on the same candidate.
     """
     if node.role is not Role.CANDIDATE and node.role is not Role.PRE_CANDIDATE:
         return False
     if node.now_ms > node.deadline_ms + node.config.election_timeout_ms:
-        return False  # something keeps it from campaigning, its disk perhaps
+        return False  # Something, perhaps its disk, keeps this node from campaigning.
     if (message.last_term, message.last_index) > (node.log.last_term, node.log.last_index):
         return False
     return node.role is Role.CANDIDATE or (node.may_win and node.id < message.sender)
@@ -147,7 +160,10 @@ def start_pre_vote(node: Node, heard_ms: MemberTime) -> None:
 
 
 def start_election(node: Node, *, transfer: bool = False) -> None:
-    """Campaign in the next term. ``transfer``: the leader asked for it, so voters ignore their leases."""
+    """Start a campaign in the next term.
+
+    If ``transfer`` is set, the leader requested this election, so voters ignore their leases.
+    """
     if node.term >= TERM_MAX:
         node.become_follower(node.term, 0)
         return
@@ -173,11 +189,14 @@ def _solicit(node: Node, voters: Iterable[int], term: int, *, pre: bool, transfe
 
 
 def _arm(node: Node, patience: int) -> None:
-    """Set the timer for the next try: after a full timeout, or, while the leader is known to be lost, soon
-    and at a different time for each rank.
+    """Set the timer for the next election attempt.
+
+    Normally that is after a full timeout. While the leader is known to be lost it is sooner, and staggered by
+    the voter's rank.
 
     Args:
-        patience: rank delays to wait for answers (a vote takes two syncs, a pre-vote none).
+        patience: How long to wait for responses, in multiples of ``rank_delay_ms``. A vote takes two disk
+            syncs, and a pre-vote takes none.
     """
     if node.now_ms < node.fast_retry_until_ms:
         delay = node.config.rank_delay_ms
@@ -188,11 +207,12 @@ def _arm(node: Node, patience: int) -> None:
 
 
 def leader_lost(node: Node, replica: int) -> None:
-    """The connection to the leader's broker broke. The lease ends only *here*: nodes that still hear the
-    leader refuse this node's pre-vote.
+    """Handle a broken connection to the leader's broker.
 
-    The remaining voter with the lowest id campaigns first, and each other one ``rank_delay_ms`` later,
-    because two at once would split the vote.
+    The lease ends only on *this* node: nodes that still hear from the leader reject this node's pre-vote.
+
+    The remaining voter with the lowest id campaigns first, and each of the others ``rank_delay_ms`` later,
+    because two simultaneous candidates would split the vote.
     """
     node.leader_heard_ms = node.now_ms - node.config.election_timeout_ms
     node.broker_heard_ms = 0
@@ -205,9 +225,10 @@ def leader_lost(node: Node, replica: int) -> None:
 
 
 def handle_vote_request(node: Node, message: VoteRequest) -> None:
-    """RequestVote, receiver's side (Raft figure 2). The caller has checked terms and leases."""
+    """Handle a RequestVote (Raft figure 2). The caller has already checked terms and leases."""
     candidate = message.sender
-    # An amnesiac replica has lost entries, so it cannot compare logs. One in doubt says so.
+    # An amnesiac replica may have lost entries, so it cannot compare logs. An in-doubt replica does compare
+    # them, but marks its response as a consent rather than a full vote.
     up_to_date = (not node.amnesiac or node.in_doubt) and node.log.is_up_to_date(
         message.last_index, message.last_term
     )
@@ -217,7 +238,8 @@ def handle_vote_request(node: Node, message: VoteRequest) -> None:
     free = node.vote == candidate or (node.vote == 0 and node.leader == 0)
     if free and up_to_date:
         if node.role is Role.PRE_CANDIDATE:
-            node.become_follower(node.term, 0)  # in a later term it would depose whom it elects now
+            # Stop campaigning: in a later term, this node would depose the leader that it elects now.
+            node.become_follower(node.term, 0)
         node.vote = candidate
         node.promised_to, node.promised_term = candidate, node.term
         _await(node, candidate)
@@ -228,8 +250,10 @@ def handle_vote_request(node: Node, message: VoteRequest) -> None:
 
 
 def _answer_pre_vote(node: Node, message: VoteRequest, up_to_date: bool) -> None:
-    """Say whether this node would vote for the sender. Several candidates may hear yes. A node with a lease
-    of a leader of this term has refused before."""
+    """Respond whether this node would vote for the sender. Several candidates may get a yes.
+
+    A node that holds a lease for this term's leader has already rejected the request before this call.
+    """
     candidate = message.sender
     if not up_to_date or message.term <= node.term or _goes_first(node, message):
         node.messages.append(VoteResponse(candidate, node.id, node.term, False, True))
@@ -237,20 +261,22 @@ def _answer_pre_vote(node: Node, message: VoteRequest, up_to_date: bool) -> None
         return
     promise = candidate, message.term
     if candidate == node.awaited and promise != (node.promised_to, node.promised_term):
-        node.awaited_ms = node.now_ms  # its election goes on; if it asks twice, it was not elected
+        # The candidate's election is making progress. A repeated request would mean that it was not elected.
+        node.awaited_ms = node.now_ms
     node.promised_to, node.promised_term = promise
     is_behind = (message.last_term, message.last_index) > (node.log.last_term, node.log.last_index)
     if node.role is Role.PRE_CANDIDATE and (is_behind or candidate < node.id):
-        node.become_follower(node.term, 0)  # else both might campaign in the same term, and split the vote
+        # Stop campaigning. Otherwise both nodes might campaign in the same term and split the vote.
+        node.become_follower(node.term, 0)
     node.messages.append(_favour(node, candidate, message.term, pre=True))
 
 
 def _compete(node: Node, rival: int, up_to_date: bool) -> None:
-    """This node has refused a pre-vote, and the rival may be unable to win without it. So it does not leave
-    the next try to chance.
+    """Speed up this node's own campaign after it has rejected the pre-vote of ``rival``.
 
-    A pre-candidate asks the rival for its vote, and again whoever has refused, because they may have had a
-    leader then. A node that lacks nothing of the rival's log, and has more, campaigns soon.
+    The rival may be unable to win without this node, so the next attempt is not left to a random timeout. A
+    pre-candidate requests a pre-vote from the rival. It also asks the voters that rejected it again, because
+    they may have had a leader at the time. Any other node campaigns soon if its log is ahead of the rival's.
     """
     if node.role is Role.PRE_CANDIDATE:
         wanted = {voter for voter, granted in node.votes.items() if not granted}
@@ -265,8 +291,10 @@ def _compete(node: Node, rival: int, up_to_date: bool) -> None:
 
 
 def peer_restored(node: Node, replica: int) -> None:
-    """The connection to ``replica``'s broker is back, and what was sent before may be lost. Ask for its vote
-    again, or give it this node's again."""
+    """Resend this node's vote request or vote after the connection to ``replica``'s broker is restored.
+
+    Messages that were sent before the connection broke may have been lost.
+    """
     if node.role is Role.CANDIDATE or node.role is Role.PRE_CANDIDATE:
         is_real = node.role is Role.CANDIDATE
         if not is_real and not node.votes.get(replica, True):
@@ -281,26 +309,34 @@ def peer_restored(node: Node, replica: int) -> None:
 
 
 def _favour(node: Node, candidate: int, term: int, *, pre: bool) -> VoteResponse:
-    """This node's vote in ``term``, or its consent if it is in doubt. A consent looks like a refusal to older
-    releases, also by its term."""
+    """Build a positive response for ``term``: a vote, or a weaker *consent* if this replica is in doubt.
+
+    To older releases a consent looks like a rejection, including the term that it carries.
+    """
     if node.in_doubt:
         return VoteResponse(candidate, node.id, term - pre, False, pre, True)
     return VoteResponse(candidate, node.id, term, True, pre)
 
 
 def is_promised(node: Node, message: VoteRequest) -> bool:
-    """Whether a candidate asks for the vote that this node has promised by granting the pre-vote. If the
-    leader was heard again meanwhile, its lease does not count: the candidate's term is above the leader's, so
-    the leader has to step down, and without this vote nobody would lead for an election timeout."""
+    """Return whether the message requests a vote that this node promised when it granted the pre-vote.
+
+    If the leader has been heard from again in the meantime, its lease is ignored. The candidate's term is
+    above the leader's, so the leader has to step down, and without this vote the group would have no leader
+    for an election timeout.
+    """
     return not message.pre and (message.sender, message.term) == (node.promised_to, node.promised_term)
 
 
 def refuse_in_lease(node: Node, message: VoteRequest) -> None:
-    """This node has a leader: refuse a pre-vote at once, so that the sender need not wait, and ignore a
-    vote. If this node is that leader, it sends a heartbeat too.
+    """Reject a pre-vote or ignore a vote request, because this node has a current leader.
 
-    A node that cannot campaign has no timer once that has expired, and its lease lasts as long as the broker
-    of its leader. So it asks that leader now, which may have stepped down: the sender may need this vote.
+    The pre-vote is rejected immediately, so that the sender need not wait. If this node is the leader, it
+    also sends a heartbeat.
+
+    A node that cannot campaign has no timer after its first one has expired, and its lease lasts as long as
+    its leader's broker is alive. Such a node therefore checks with its leader now: the leader may have
+    stepped down, and the sender may need this vote.
     """
     if node.deadline_ms == NEVER:
         _solicit(node, (node.leader,), node.term + 1, pre=True)
@@ -313,11 +349,13 @@ def refuse_in_lease(node: Node, message: VoteRequest) -> None:
 
 
 def handle_vote_response(node: Node, message: VoteResponse) -> None:
-    """Count an answer to the current campaign, if it belongs to it."""
+    """Count a vote response, if it belongs to the current campaign."""
     if message.pre:
-        is_told = message.granted and node.role is Role.FOLLOWER  # and the leader has asked meanwhile, too
+        # This follower asked its leader, which has since requested a pre-vote itself and is no longer
+        # `node.leader`.
+        is_told = message.granted and node.role is Role.FOLLOWER
         if node.asked_ms and (message.sender == node.leader or is_told):
-            # It does not lead, or it would have answered with a heartbeat.
+            # The sender is no longer the leader, or it would have responded with a heartbeat.
             node.leader = node.awaited = 0
             node.deadline_ms = node.now_ms
             return
@@ -329,12 +367,15 @@ def handle_vote_response(node: Node, message: VoteResponse) -> None:
     if message.consents:
         node.consents.add(message.sender)
     elif message.granted:
-        node.consents.discard(message.sender)  # it has caught up since it was asked first
+        # The voter has caught up since its first response, so this is a full vote.
+        node.consents.discard(message.sender)
     record_vote(node, message.sender, message.granted or message.consents)
 
 
 def record_vote(node: Node, voter: int, granted: bool) -> None:
-    """Count one vote. Only the first answer of a voter counts."""
+    """Count one vote, and act on the result if the election is decided. Only a voter's first response
+    counts.
+    """
     node.votes.setdefault(voter, granted)
     result = amnesia.election_result(node)
     if result is VoteResult.WON:

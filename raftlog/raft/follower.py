@@ -1,9 +1,10 @@
-"""The follower's side of replication: accepts or rejects entries, and acknowledges what is durable.
+"""The follower's side of replication: accepts or rejects entries, and acknowledges those that are durable.
 
-An acknowledgement of an index means: *my log is durable up to there, and agrees with that of this term's
-leader.* So it is the lower of two positions. ``matched_index``, up to which the log is known to agree with
-this leader, begins at 0 in each term. ``durability.index``, up to which it is synced, falls when the log is
-truncated. So an answer to an append often waits for the disk, and one answer may cover several appends.
+Acknowledging an index means: *my log is durable up to this index, and matches the log of this term's leader.*
+The acknowledged index is therefore the lower of two positions. ``matched_index``, up to which the log is
+known to match this leader's, starts at 0 in each term. ``durability.index``, up to which the log is synced,
+decreases when the log is truncated. The response to an append often has to wait for the disk, and one
+response may cover several appends.
 """
 
 from __future__ import annotations
@@ -24,16 +25,17 @@ from raftlog.raft.types import (
 
 
 def handle_append(node: Node, message: AppendRequest) -> None:
-    """AppendEntries, receiver's side (Raft figure 2), from the leader of this term."""
+    """Handle an AppendEntries request (Raft figure 2) from the leader of this term."""
     node.heard_leader(message.sender)
     log = node.log
     prev_index, prev_term, prev_crc = message.prev_index, message.prev_term, message.prev_crc
     entries = message.entries
     last = prev_index + len(entries)
     if prev_index < log.commit:
-        # Every leader has all committed entries (leader completeness), so the logs agree up to the commit
-        # index. The terms below it may be dropped here, so check only what follows. The exception is a
-        # leader that lost entries in a power cut, so this follower acknowledges only what this message shows.
+        # Every leader has all committed entries (leader completeness), so the logs match up to the commit
+        # index. The terms below it may have been dropped locally, so only what follows is checked. The
+        # exception is a leader that lost entries in a power failure, so this follower acknowledges only what
+        # this message proves.
         known = log.commit - prev_index
         shown = min(known, len(entries))
         shown_term = entries[shown - 1].term if shown else prev_term
@@ -62,8 +64,8 @@ def handle_append(node: Node, message: AppendRequest) -> None:
     news = commit > log.commit
     if news:
         log.commit = commit
-    # A message that only brings a commit index needs no answer, unless this follower has not yet acknowledged
-    # that it has the entries.
+    # A message that only carries a new commit index needs no response, unless this follower has not yet
+    # acknowledged the entries.
     if message.entries or not news or last > node.acked_index:
         node.ack_due_index = last
     if node.ack_due_index >= 0 and node.ack_due_index <= node.durability.index:
@@ -73,7 +75,9 @@ def handle_append(node: Node, message: AppendRequest) -> None:
 
 
 def _merge(node: Node, entries: tuple[Entry, ...]) -> None:
-    """Append what is new. If an entry differs from the leader's, truncate the log there first."""
+    """Append the entries that are new. If an existing entry conflicts with the leader's, truncate the log
+    there first.
+    """
     log = node.log
     fresh = 0
     if entries[0].index <= log.last_index:
@@ -90,8 +94,8 @@ def _merge(node: Node, entries: tuple[Entry, ...]) -> None:
         else:
             return
         entries = entries[fresh:]
-        # Truncate only for a conflict. A shorter message that agrees may simply be older, and truncating
-        # after it would remove acknowledged entries.
+        # Truncate only on a conflict. A shorter message that matches the log may simply be older, and
+        # truncating after it would remove acknowledged entries.
         if entries[0].index <= log.last_index and node.truncate(entries[0].index):
             _configuration_changed(node)
     if node.append(entries):
@@ -105,8 +109,10 @@ def _configuration_changed(node: Node) -> None:
 
 
 def _reject(node: Node, message: AppendRequest) -> None:
-    """Reject, with a hint where the logs may agree: the last index whose term is not above the leader's term
-    there."""
+    """Reject an append, with a hint at where the logs may match.
+
+    The hint is the last index whose term is not above the message's ``prev_term``.
+    """
     hint = node.log.find_conflict_by_term(message.prev_index, message.prev_term)
     node.messages.append(
         AppendResponse(
@@ -116,11 +122,12 @@ def _reject(node: Node, message: AppendRequest) -> None:
 
 
 def acknowledge(node: Node) -> None:
-    """Tell the leader how far the logs agree and are durable here, if that is new or the leader asked.
+    """Tell the leader up to which index this log matches and is durable, if that has changed or a response is
+    due.
 
-    While an append is handled, this is called only if everything it brought is durable already, so that the
-    first answer to a probe covers all of it. It is also called after each sync, when a partial answer is
-    useful.
+    While an append is being handled, this is called only if all its entries are already durable, so that the
+    first response to a probe covers the whole probe. It is also called after each sync, when a partial
+    acknowledgement is useful.
     """
     durability = node.durability
     if not node.leader or durability.term != node.term:
@@ -135,7 +142,7 @@ def acknowledge(node: Node) -> None:
 
 
 def restore(node: Node, snapshot: Snapshot, leader_time_ms: int) -> bool:
-    """Install a snapshot that is durable on the host (Raft section 7); see RawNode.restore."""
+    """Install a snapshot that the host has stored durably (Raft section 7). See RawNode.restore."""
     ensure(node.role is not Role.LEADER, "a leader has all that is committed")
     log, index = node.log, snapshot.index
     fresh = index > log.commit and log.term(index) != snapshot.term
@@ -146,8 +153,8 @@ def restore(node: Node, snapshot: Snapshot, leader_time_ms: int) -> bool:
         node.durability.reset(index)
         _configuration_changed(node)
     elif index > log.commit:
-        log.commit = index  # the log has the entry, and whatever a snapshot covers is committed
-    # Every leader has the committed entries, so the logs agree up to there.
+        log.commit = index  # The log already has the entry, and everything in a snapshot is committed.
+    # Every leader has the committed entries, so the logs match up to the commit index.
     node.matched_index = max(node.matched_index, log.commit)
     node.ack_due_index = log.commit
     acknowledge(node)
@@ -158,8 +165,8 @@ def handle_heartbeat(node: Node, message: Heartbeat) -> None:
     """Handle a heartbeat. Its commit index is never above what this follower acknowledged to the leader."""
     node.heard_leader(message.sender)
     log = node.log
-    # Acknowledged entries are still here unless the disk lost them. Then appends must first find out how far
-    # the logs agree.
+    # Acknowledged entries are still in the log unless the disk lost them. In that case, appends must first
+    # establish how far the logs match.
     if log.commit < message.commit <= log.last_index:
         log.commit = message.commit
     if not quiescence.quiesce_with_leader(node, message):

@@ -1,12 +1,12 @@
-"""Heartbeats of a leader, and linearizable reads, which use them (ReadIndex, thesis section 6.4).
+"""A leader's heartbeats, and the linearizable reads that rely on them (ReadIndex, thesis section 6.4).
 
-A leader may answer a read without a log entry if a quorum confirms, after the read arrived, that it still
-leads. The read must wait until the commit index at its arrival is applied. That covers everything that was
-ever acknowledged, once an entry of this term is committed.
+A leader may serve a read without a log entry if a quorum confirms, after the read arrived, that it is still
+the leader. The read must wait until the commit index at the time of its arrival is applied. Once an entry of
+this term is committed, that index covers everything that was ever acknowledged.
 
-Reads that arrive between two Readys share one *round*: a heartbeat to all voters with the number of the
-round, which their answers repeat. An answer to round n confirms all rounds up to n, so rounds are confirmed
-like log indexes, by a quorum.
+Reads that arrive between two Readys share one *round*: a heartbeat to all voters that carries the round
+number, which their responses echo. A response to round n confirms all rounds up to n, so a quorum confirms
+rounds in the same way as log indexes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from raftlog.raft.types import Heartbeat, ReadIndexRequest, ReadIndexResponse
 
 
 def has_quorum(node: Node) -> bool:
-    """Whether a quorum answered within the last election timeout (CheckQuorum, thesis section 6.2)."""
+    """Return whether a quorum responded within the last election timeout (CheckQuorum, thesis section
+    6.2).
+    """
     since = node.now_ms - node.config.election_timeout_ms
     active = {replica: progress.heard_ms >= since for replica, progress in node.progress.items()}
     active[node.id] = True
@@ -28,19 +30,22 @@ def has_quorum(node: Node) -> bool:
 
 
 def _other_voters(node: Node) -> list[Progress]:
-    """There may be hundreds of learners, which confirm nothing."""
+    """Return the progress of the other voters. Learners are skipped: they confirm nothing, and there may be
+    hundreds of them.
+    """
     return [node.progress[voter] for voter in voter_ids(node.confs.current) if voter != node.id]
 
 
 def send_due(node: Node, heard_ms: Callable[[int], int], answered_ms: Callable[[int], int]) -> int:
-    """Send a heartbeat to every follower that needs one. (For the two times see
-    :func:`raftlog.raft.election.on_deadline`.)
+    """Send a heartbeat to every follower that needs one.
 
-    While a follower's broker is heard, the follower does not suspect its leader. It needs a heartbeat if it
-    lacks something, and now and then. It gets no further one before its broker has dealt with the last.
+    As long as a follower hears from the leader's broker, it does not suspect its leader. It then needs a
+    heartbeat only if it is behind, and otherwise once per half election timeout. It gets no further heartbeat
+    until its broker has processed the previous one. For ``heard_ms`` and ``answered_ms``, see
+    :func:`raftlog.raft.election.on_deadline`.
 
     Returns:
-        When to look again.
+        The time of the next check.
     """
     log, timeout = node.log, node.config.election_timeout_ms
     soon_ms = node.now_ms + node.config.heartbeat_ms
@@ -70,14 +75,16 @@ def _send(node: Node, progress: Progress) -> None:
 
 
 def read(node: Node, replica: int, context: int) -> None:
-    """A read arrived at this leader, from ``replica``: itself or a follower."""
+    """Queue a linearizable read on this leader. ``replica`` is the requester: the leader itself or a
+    follower.
+    """
     node.wake()
     node.reads.arrived.append((replica, context))
     node.replication_due = True
 
 
 def start_round(node: Node) -> None:
-    """Start a round for the reads that have arrived, unless no entry of this term is committed yet."""
+    """Start a heartbeat round that confirms the queued reads, once an entry of this term is committed."""
     reads = node.reads
     if not reads.arrived or node.log.commit < node.term_start:
         return
@@ -91,7 +98,7 @@ def start_round(node: Node) -> None:
 
 
 def on_response(node: Node, progress: Progress, context: int) -> None:
-    """A follower answered round ``context``."""
+    """Record that a follower has responded to the heartbeat of read round ``context``."""
     if context > progress.read_round:
         progress.read_round = context
         if node.reads.waiting:

@@ -1,5 +1,6 @@
-"""Invariants of one node that hold between two inputs. Tests check them after every step; production does
-not."""
+"""The invariants of a node that hold between any two inputs. Tests check them after every step, but
+production code does not.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ def check_invariants(node: Node) -> None:
     """Assert every invariant of ``node``.
 
     Raises:
-        AssertionError: the first one that does not hold.
+        AssertionError: An invariant does not hold.
     """
     log = node.log
     log.check()

@@ -1,8 +1,8 @@
-"""The leader's side of replication: sends entries, counts acknowledgements, commits.
+"""The leader's side of replication: sends entries, counts acknowledgements, and advances the commit index.
 
-Inputs only note that something may have to be sent (``replication_due``). :func:`replicate` looks at every
-follower once, when Ready is taken. So many proposals between two Readys become one message per follower, and
-a new commit index is sent with entries that are due anyway.
+Inputs only set a flag that something may have to be sent (``replication_due``). :func:`replicate` then checks
+every follower once, when the host takes the Ready. All proposals between two Readys thus become one message
+per follower, and a new commit index is piggybacked on entries that are due anyway.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from raftlog.record.frame import FrameKind
 
 
 def become_leader(node: Node) -> None:
-    """Become leader: append a no-op at once, so that entries of earlier terms can be committed (Raft section
-    8)."""
+    """Become the leader and append a no-op immediately, so that entries of earlier terms can be committed
+    (Raft section 8).
+    """
     node.role = Role.LEADER
     node.leader = node.id
     node.votes = {}
@@ -43,14 +44,15 @@ def advance_commit(node: Node) -> None:
     """Commit the entries that a quorum holds durably. Only entries of this term count.
 
     An entry of an earlier term may be overwritten even if a majority has it (Raft figure 8), so it is
-    committed together with the first entry of this term after it. Terms never decrease along the log, and
-    this term began at ``term_start``, so comparing indexes is enough.
+    committed together with the first entry of this term. Terms never decrease along the log, and this term
+    began at ``term_start``, so comparing indexes is enough.
     """
     conf = node.confs.current
     match = {}
     for replica, progress in node.progress.items():
         match[replica] = progress.match
-    match[node.id] = node.durability.index  # the leader's own copy counts once it is synced, like any other
+    # Like any other copy, the leader's own counts only once it is synced.
+    match[node.id] = node.durability.index
     index = quorum_index(conf, match)
     log = node.log
     if index > log.commit and index >= node.term_start:
@@ -62,16 +64,18 @@ def advance_commit(node: Node) -> None:
 
 
 def _configuration_committed(node: Node) -> None:
-    """If the configuration in force is committed: leave a joint one, or step down if this leader is not a
-    voter."""
+    """Take the next step of a configuration change once the current configuration is committed.
+
+    The leader leaves a joint configuration, or steps down if it is no longer a voter.
+    """
     conf = node.confs.current
     if node.log.commit < node.confs.current_index:
         return
     if conf.is_joint and conf.auto_leave:
         append_entry(node, FrameKind.CONF, encode_conf(leave(conf)), node.log_time.at(node.now_ms))
     elif not is_voter(conf, node.id):
-        # Thesis section 4.2.2: until now it managed the group without counting itself. Tell the others of the
-        # commit before stepping down.
+        # Thesis section 4.2.2: until now this leader has managed the group without counting itself. It tells
+        # the others about the commit before it steps down.
         replicate(node, announce=True)
         step_down(node)
 
@@ -80,11 +84,11 @@ def _configuration_committed(node: Node) -> None:
 
 
 def replicate(node: Node, *, announce: bool = False) -> None:
-    """Send every follower what its window allows.
+    """Send every follower as many entries as its in-flight window allows.
 
     Args:
-        node: a leader.
-        announce: tell followers of a new commit index even if they get no entries.
+        node: A leader.
+        announce: Whether to send followers a new commit index even if they get no entries.
     """
     node.replication_due = False
     node.tick_soon()
@@ -99,8 +103,10 @@ def replicate(node: Node, *, announce: bool = False) -> None:
 
 
 def _send_entries(node: Node, progress: Progress, announce: bool) -> None:
-    """Fill the follower's window. If there are no entries to send, send a new commit index on its own, if it
-    is to be announced at once."""
+    """Send entries until the follower's in-flight window is full.
+
+    If no entries are sent and ``announce`` is set, send a new commit index on its own.
+    """
     log, config = node.log, node.config
     sent = False
     while progress.next <= log.last_index:
@@ -128,8 +134,10 @@ def _send_entries(node: Node, progress: Progress, announce: bool) -> None:
 
 
 def _probe(node: Node, progress: Progress) -> None:
-    """Ask whether the logs agree below ``next``. Send the entries from there on if they are in memory,
-    because they mostly do."""
+    """Send a probe to find out whether the follower's log matches below ``next``.
+
+    The logs usually do match, so the probe carries the entries from ``next`` on if they are in memory.
+    """
     log = node.log
     if log.term(progress.next - 1) is None:
         _need_snapshot(node, progress)
@@ -159,16 +167,18 @@ def _send(node: Node, progress: Progress, prev_crc: int, entries: tuple[Entry, .
 
 
 def on_loaded(node: Node, to: int, entries: Sequence[Entry]) -> None:
-    """The host has read entries for follower ``to`` that were not in memory."""
+    """Send follower ``to`` the entries that the host has loaded from storage for it."""
     progress = node.progress.get(to)
     if progress is None or not progress.loading:
         return
     progress.loading = False
     node.replication_due = True
     if not entries or progress.state is not REPLICATE or entries[0].index != progress.next:
-        return  # the follower has moved on meanwhile
+        return  # The follower's progress has changed during the load.
     if node.log.term(entries[-1].index) != entries[-1].term:
-        return  # read before this term began, and truncated since (log matching: the last one speaks for all)
+        # The entries were read before this term began, and have been truncated since. By the log matching
+        # property, it is enough to check the last one.
+        return
     size = sum(len(entry.frame) for entry in entries)
     if progress.fits(
         size, progress.window_bytes(node.config.inflight_messages_max, node.config.inflight_bytes_max)
@@ -176,11 +186,11 @@ def on_loaded(node: Node, to: int, entries: Sequence[Entry]) -> None:
         _send(node, progress, entries[0].prev_crc, tuple(entries))
         progress.sent(entries[-1].index, size)
     else:
-        progress.window_needed = size  # storage reads at least one entry, however large
+        progress.window_needed = size  # Storage reads at least one entry, even if it exceeds the window.
 
 
 def on_load_failed(node: Node, to: int) -> None:
-    """Storage could not read entries for ``to``: try again after its next heartbeat response."""
+    """Handle a failure to load entries for follower ``to``: retry after its next heartbeat response."""
     progress = node.progress.get(to)
     if progress is not None and progress.loading:
         progress.become_probe()
@@ -188,8 +198,10 @@ def on_load_failed(node: Node, to: int) -> None:
 
 
 def on_snapshot_sent(node: Node, to: int, index: int) -> None:
-    """Follower ``to`` has installed a snapshot at ``index``. Probe the log after it, because it may differ by
-    now."""
+    """Resume replication after follower ``to`` has installed a snapshot at ``index``.
+
+    The leader probes first, because the log after the snapshot may differ by now.
+    """
     progress = node.progress.get(to)
     if progress is not None and progress.state is SNAPSHOT:
         progress.become_probe()
@@ -198,25 +210,25 @@ def on_snapshot_sent(node: Node, to: int, index: int) -> None:
 
 
 def on_snapshot_failed(node: Node, to: int) -> None:
-    """The host could not send a snapshot to ``to``: probe again after its next answer."""
+    """Handle a failure to send a snapshot to follower ``to``: probe again after its next response."""
     progress = node.progress.get(to)
     if progress is not None and progress.state is SNAPSHOT:
         progress.become_probe()
         progress.paused = True
 
 
-# -- answers -------------------------------------------------------------------------------------------------
+# -- responses -----------------------------------------------------------------------------------------------
 
 
 def handle_append_response(node: Node, message: AppendResponse) -> None:
-    """A follower acknowledged or rejected an AppendRequest."""
+    """Handle a follower's acknowledgement or rejection of an AppendRequest."""
     progress = node.progress.get(message.sender)
     if progress is None:
         return
     progress.heard_ms = node.now_ms
     if message.rejected:
-        # Continue at the last index where the logs can agree: the hint's term is not above this leader's at
-        # the rejected index, and below it the logs differ wherever this leader's term is higher.
+        # Continue at the last index where the logs can match. The hint's term is not above this leader's term
+        # at the rejected index, and below the hint the logs differ wherever this leader's term is higher.
         meet = node.log.find_conflict_by_term(message.hint_index, message.hint_term)
         if progress.rejected(message.index, meet):
             node.replication_due = True
@@ -224,7 +236,8 @@ def handle_append_response(node: Node, message: AppendResponse) -> None:
     ensure(message.index <= node.log.last_index, "beyond the log", message, node.log)
     news = progress.acknowledged(message.index)
     if progress.state is PROBE:
-        streams = message.index == progress.match  # else it is an old answer, not to this probe
+        # A lower index would be a stale response, not the one to this probe.
+        streams = message.index == progress.match
     else:
         streams = progress.state is SNAPSHOT and message.index >= node.log.first_index - 1
     if streams:
@@ -239,7 +252,7 @@ def handle_append_response(node: Node, message: AppendResponse) -> None:
 
 
 def handle_heartbeat_response(node: Node, message: HeartbeatResponse) -> None:
-    """Handle a follower's answer to a heartbeat. It may also show that a message was lost."""
+    """Handle a follower's response to a heartbeat, which may also reveal that an earlier message was lost."""
     progress = node.progress.get(message.sender)
     if progress is None:
         return
@@ -247,7 +260,7 @@ def handle_heartbeat_response(node: Node, message: HeartbeatResponse) -> None:
     progress.asked_ms = 0
     if not progress.connected:
         progress.connected = True
-        node.replication_due = True  # send what was due while it was not connected
+        node.replication_due = True  # Send whatever became due while the follower was disconnected.
     heartbeats.on_response(node, progress, message.context)
     log = node.log
     if progress.state is PROBE:
@@ -255,23 +268,25 @@ def handle_heartbeat_response(node: Node, message: HeartbeatResponse) -> None:
         progress.paused = False
         node.replication_due = True
     elif progress.state is REPLICATE and progress.match < progress.next - 1:
-        # Entries are in flight. If neither the follower's log nor its acknowledgements have moved for a whole
-        # heartbeat, send an empty append after them: a slow follower answers it in time, and one that missed
-        # a message rejects it.
+        # Entries are in flight. If neither the follower's log nor its acknowledgements have advanced for a
+        # whole heartbeat interval, send an empty append after them. A slow follower eventually acknowledges
+        # it, and a follower that missed a message rejects it.
         if progress.next < log.first_index:
-            node.replication_due = True  # the next entries were dropped meanwhile
+            # The entries that the follower needs next have been dropped from the log.
+            node.replication_due = True
         elif (progress.seen_match, progress.seen_last) == (progress.match, message.last_index):
             _send(node, progress, log.crc(progress.next - 1), ())
         progress.seen_match, progress.seen_last = progress.match, message.last_index
     elif progress.state is REPLICATE and message.amnesiac and progress.next >= log.first_index:
-        _send(node, progress, log.crc(progress.next - 1), ())  # it waits for the commit index
+        # An amnesiac follower needs the commit index in an append before it may vote again.
+        _send(node, progress, log.crc(progress.next - 1), ())
 
 
 # -- connections and time ------------------------------------------------------------------------------------
 
 
 def peer_lost(node: Node, replica: int) -> None:
-    """The connection to a follower's broker broke; messages in flight are lost."""
+    """Handle a broken connection to a follower's broker. Messages in flight are assumed to be lost."""
     progress = node.progress.get(replica)
     if progress is not None:
         progress.connected = False
@@ -283,13 +298,16 @@ def peer_lost(node: Node, replica: int) -> None:
 
 
 def peer_restored(node: Node, replica: int, forgot: bool) -> None:
-    """The connection is back: probe at once. ``forgot``: the follower may have lost entries that it
-    acknowledged."""
+    """Probe a follower immediately after the connection to its broker is restored.
+
+    ``forgot`` means that the follower has restarted and may have lost entries that it acknowledged.
+    """
     progress = node.progress.get(replica)
     if progress is not None:
         if forgot:
             progress.match = 0
-            # Messages for the former incarnation, with their commit indexes, must not reach the new one.
+            # Messages queued before the follower restarted carry commit indexes that must not reach the
+            # restarted replica.
             node.messages = [message for message in node.messages if message.to != replica]
         progress.connected = True
         progress.become_probe()
@@ -298,12 +316,13 @@ def peer_restored(node: Node, replica: int, forgot: bool) -> None:
 
 
 def tick(node: Node, late_ms: int, heard_ms: Callable[[int], int], answered_ms: Callable[[int], int]) -> None:
-    """Heartbeats are due. First check that a quorum still answers, and give up a leadership transfer that
-    takes too long. A follower that does not answer in time still counts if its broker was heard: it may only
-    be slow.
+    """Run the leader's timer: check the quorum, abort an overdue leadership transfer, and send heartbeats.
 
-    If the host's event loop stalled, answers were not read either, so that time does not count as silence of
-    the followers.
+    A follower that has not responded in time still counts towards the quorum if its broker was heard from,
+    because it may merely be slow.
+
+    If the host's event loop stalled, responses were not read either, so the stall does not count as silence
+    of the followers.
     """
     if late_ms > node.config.heartbeat_ms:
         for progress in node.progress.values():

@@ -1,4 +1,4 @@
-"""The log in the Raft core: the terms of all entries, and the newest entries themselves.
+"""The Raft core's view of the log: the terms of all entries, and the newest entries themselves.
 
 ::
 
@@ -9,7 +9,7 @@
                                                           └── needed to apply and to sync ────────┘
 
     offset <= applied + 1, and offset <= persisting + 1: entries stay in memory until they are applied and
-    durable. Entries above `commit` may be truncated, others never.
+    durable. Only entries above `commit` may be truncated.
 """
 
 from __future__ import annotations
@@ -25,12 +25,15 @@ UNKNOWN_CRC = -1
 
 
 class LogDiverged(AssertionError):
-    """Two logs have the same (index, term) with different bytes. That breaks Raft's log matching property,
-    because of a bug or of unnoticed damage. The replica must halt, or it would spread the difference."""
+    """Two logs have different bytes at the same (index, term).
+
+    This violates Raft's log matching property, and is caused by a bug or by undetected corruption. The
+    replica must halt, or it would spread the difference.
+    """
 
 
 class RaftLog:
-    """Terms, the entries in memory, and the commit and apply positions of one replica's log."""
+    """Holds the terms, the in-memory entries, and the commit and apply positions of one replica's log."""
 
     __slots__ = (
         "_before_memory_time_ms",
@@ -63,16 +66,16 @@ class RaftLog:
         self.commit = max(min(recovered.hard_state.commit, recovered.last_index), recovered.applied)
         self.applied = recovered.applied
         self.applying = recovered.applied
-        """The host has been given the committed entries up to here to apply."""
+        """Committed entries up to this index have been handed to the host to apply."""
         self.persisting = recovered.last_index
-        """Storage has been given the entries up to here."""
+        """Entries up to this index have been handed to storage."""
         self._entries = list(recovered.tail)
         self.offset = self._entries[0].index if self._entries else self.last_index + 1
-        """Index of the first entry in memory, or ``last_index + 1``."""
+        """The index of the first entry in memory, or ``last_index + 1`` if there is none."""
         self.memory_bytes = _memory_of(self._entries)
-        """What these take, with all that they consist of."""
+        """The memory used by the in-memory entries, including the overhead of their Python objects."""
         self._before_memory_time_ms = 0
-        """Time of the entry at ``offset - 1``, as far as known."""
+        """The log time of the entry at ``offset - 1``, just before the in-memory entries, if it is known."""
         if self._entries:
             self.last_crc = self._entries[-1].crc
             self.last_leader_time_ms = self._entries[-1].leader_time_ms
@@ -81,10 +84,12 @@ class RaftLog:
             self.last_leader_time_ms = self._before_memory_time_ms = recovered.last_leader_time_ms
         self.check()
 
-    # -- looking ---------------------------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------------------
 
     def term(self, index: int) -> int | None:
-        """Term of the entry at ``index``; None if it was dropped or beyond the log's end."""
+        """Return the term of the entry at ``index``, or None if it was dropped or is beyond the end of the
+        log.
+        """
         if index > self.last_index:
             return None
         starts = self._run_starts
@@ -95,7 +100,7 @@ class RaftLog:
         return self.prev_term if index == self.first_index - 1 else None
 
     def crc(self, index: int) -> int:
-        """crc of the entry at ``index``, or UNKNOWN_CRC if it cannot be told from memory."""
+        """Return the CRC of the entry at ``index``, or UNKNOWN_CRC if it is not available in memory."""
         if index == self.last_index:
             return self.last_crc
         if index == self.first_index - 1:
@@ -108,14 +113,16 @@ class RaftLog:
         return UNKNOWN_CRC
 
     def slice(self, low: int, high: int) -> list[Entry] | None:
-        """Entries [low, high); None if some are not in memory."""
+        """Return the entries in [low, high), or None if some of them are not in memory."""
         if low < self.offset or high > self.last_index + 1:
             return None
         return self._entries[low - self.offset : high - self.offset]
 
     def batch(self, low: int, bytes_max: int) -> tuple[tuple[Entry, ...], int]:
-        """Entries from ``low`` on, which must be in memory, and their size: at least one, and at most
-        ``bytes_max`` bytes otherwise."""
+        """Return a batch of entries starting at ``low``, which must be in memory, and its size in bytes.
+
+        The batch has at most ``bytes_max`` bytes, but always at least one entry.
+        """
         entries = self._entries
         start = low - self.offset
         ensure(0 <= start < len(entries), low, self.offset, self.last_index)
@@ -130,15 +137,18 @@ class RaftLog:
         return tuple(entries[start:end]), size
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Whether a log with this last entry is at least as up to date as this one (Raft section 5.4.1)."""
+        """Return whether a log with the given last entry is at least as up to date as this one (Raft section
+        5.4.1).
+        """
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def find_conflict_by_term(self, index: int, term: int) -> int:
-        """The highest index not above ``index`` whose term is at most ``term``, or ``first_index - 1``.
+        """Return the highest index not above ``index`` whose term is at most ``term``, or
+        ``first_index - 1``.
 
-        If another log's entry at ``index`` has ``term``, the two logs differ at all indexes above the result,
-        where this log has a higher term: terms never decrease along a log. So one rejection skips a whole
-        term (thesis section 5.3).
+        If another log's entry at ``index`` has ``term``, the two logs differ at all indexes above the result:
+        this log has a higher term there, and terms never decrease along a log. One rejection can therefore
+        skip a whole term (thesis section 5.3).
         """
         index = min(index, self.last_index)
         while index >= self.first_index:
@@ -149,16 +159,16 @@ class RaftLog:
         return self.first_index - 1
 
     def size_of(self, low: int, high: int) -> int:
-        """Bytes of the entries [low, high), which are in memory."""
+        """Return the size in bytes of the entries in [low, high), which must be in memory."""
         return sum(len(entry.frame) for entry in self._entries[low - self.offset : high - self.offset])
 
-    # -- changing --------------------------------------------------------------------------------------------
+    # -- updates ---------------------------------------------------------------------------------------------
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append entries, at least one, which must follow the last one.
+        """Append one or more entries, which must directly follow the last entry.
 
         Raises:
-            LogDiverged: an entry's ``prev_crc`` is not the crc of the entry before it.
+            LogDiverged: An entry's ``prev_crc`` is not the CRC of the entry before it.
         """
         for entry in entries:
             ensure(entry.index == self.last_index + 1, entry.index, self.last_index)
@@ -197,7 +207,7 @@ class RaftLog:
         self.persisting = min(self.persisting, index - 1)
 
     def take_unpersisted(self) -> tuple[Entry, ...]:
-        """Take the entries that storage has not been given yet."""
+        """Return the entries that have not been handed to storage yet, and mark them as handed over."""
         if self.persisting == self.last_index:
             return ()
         entries = tuple(self._entries[self.persisting + 1 - self.offset :])
@@ -205,14 +215,18 @@ class RaftLog:
         return entries
 
     def take_committed(self) -> tuple[Entry, ...]:
-        """Take the committed entries that the host has not been given yet."""
+        """Return the committed entries that have not been handed to the host yet, and mark them as handed
+        over.
+        """
         entries = tuple(self._entries[self.applying + 1 - self.offset : self.commit + 1 - self.offset])
         self.applying = self.commit
         return entries
 
     def evict(self, bytes_max: int, durable_index: int) -> None:
-        """Remove the oldest entries from memory until ``bytes_max`` are left, but none that is not applied
-        and durable."""
+        """Evict the oldest entries from memory until at most ``bytes_max`` bytes are left.
+
+        Only entries that are both applied and durable are evicted.
+        """
         removable = min(self.applied, durable_index) + 1 - self.offset
         count = 0
         while count < removable and self.memory_bytes > bytes_max:
@@ -224,7 +238,9 @@ class RaftLog:
             self.offset += count
 
     def drop_prefix(self, first_index: int, prev_crc: int) -> None:
-        """Storage has removed the entries below ``first_index``, which were applied and durable."""
+        """Forget the entries below ``first_index``, which storage has removed. They must be applied and
+        durable.
+        """
         if first_index <= self.first_index:
             return
         ensure(first_index <= self.applied + 1, first_index, self.applied)
@@ -248,7 +264,7 @@ class RaftLog:
         self.first_index, self.prev_term, self.prev_crc = first_index, prev_term, prev_crc
 
     def restore(self, index: int, term: int, crc: int, leader_time_ms: int) -> None:
-        """Become an empty log after a snapshot at ``index``."""
+        """Reset to an empty log that follows a snapshot at ``index``."""
         self.first_index = self.offset = index + 1
         self.prev_term = self.last_term = term
         self.prev_crc = self.last_crc = crc

@@ -1,6 +1,8 @@
-"""The state of one Raft node and the steps that every role shares: terms, roles, timers, the log, the outbox.
+"""The state of one Raft node, and the operations that all roles share: terms, roles, timers, the log and the
+outbox.
 
-Raft's logic is in modules of functions on a :class:`Node`. Each module calls only those below it::
+Raft's logic lives in modules of functions that operate on a :class:`Node`. Each module calls only those below
+it::
 
     raw_node      the public interface: dispatches inputs, assembles Ready
     election      timers, PreVote, votes, becoming leader
@@ -32,25 +34,31 @@ from raftlog.raft.types import LEADER, Entry, HardState, LoadRequest, Message, R
 from raftlog.record.frame import CONF
 
 NEVER: Final = 2**62
-"""Deadline of a node that waits for nothing."""
+"""The deadline of a node that has no timer running."""
 
 
 class ReadQueue:
-    """Linearizable reads on a leader, from arrival to confirmation."""
+    """Tracks the linearizable reads on a leader from their arrival until a quorum confirms them."""
 
     __slots__ = ("arrived", "confirmed", "round", "waiting")
 
     def __init__(self) -> None:
         self.arrived: list[tuple[int, int]] = []
-        """(replica that asks, its context) of reads that are not in a round yet."""
+        """The (requesting replica, context) of each read that is not part of a heartbeat round yet."""
         self.waiting: deque[tuple[int, int, int, int]] = deque()
-        """(round, commit index, replica, context) of reads whose round is not confirmed."""
+        """The (round, commit index, replica, context) of each read whose heartbeat round a quorum has not
+        confirmed yet.
+        """
         self.round = 0
         self.confirmed = 0
 
 
 class Node:
-    """The state of one node. Fields below "leader" are valid only while ``role`` is LEADER, and so on."""
+    """The state of one Raft node.
+
+    Fields are grouped by role. For example, those under the comment "leader" are valid only while ``role`` is
+    LEADER.
+    """
 
     __slots__ = (
         "ack_due_index",
@@ -118,70 +126,96 @@ class Node:
         ensure(self.term >= self.log.last_term, self.term, self.log.last_term)
         self.durability = Durability(self.log.last_index, self.term)
         self.last_hard_state = HardState(self.term, self.vote, recovered.hard_state.commit)
-        """The hard state that storage was last given."""
+        """The hard state that was last handed to storage."""
         self.role = Role.FOLLOWER
         self.leader = 0
         self.amnesiac = False
-        """This replica may have lost entries that it acknowledged, and must not vote (see ``amnesia``)."""
+        """True if this replica may have lost entries that it acknowledged, and must not vote (see
+        ``amnesia``).
+        """
         self.in_doubt = False
-        """An amnesiac replica that may have lost nothing, and consents to candidates instead."""
+        """True if this replica has lost entries only if synced data was damaged. Such a replica may campaign,
+        and gives candidates a weaker "consent" instead of a vote (see ``amnesia``).
+        """
         self.was_cured = False
-        """It was amnesiac, and has caught up with a leader."""
+        """True if this replica may have lost acknowledged entries (was amnesiac), but has since caught up
+        with a leader.
+        """
         self.catch_up_index = -1
-        """The index that the log of an amnesiac replica must reach; -1: this term's leader has not sent
-        one."""
+        """The index that an amnesiac replica's log must reach before the replica may vote again. The value is
+        -1 until this term's leader has sent its commit index.
+        """
         # timers
         self.deadline_ms = NEVER
         self.leader_heard_ms = now_ms
         self.broker_heard_ms = 0
-        """When the broker of the leader, or of ``awaited``, was heard, as far as the host has said. Votes and
-        campaigns are delayed because of it, and nothing else depends on it."""
+        """When the host last heard from the broker of the leader or of the expected leader (``awaited``), as
+        far as it has reported. This time only delays votes and campaigns. Nothing else depends on it.
+        """
         self.quiet = False
-        """The node has no deadline and sends nothing (see ``quiescence``)."""
+        """True while the node is quiesced: it has no deadline and sends nothing (see ``quiescence``)."""
         self.forgave_stall = False
-        """The election timer expired while the event loop was stalled, and was extended once."""
+        """True if the election timer expired while the event loop was stalled, and has already been extended
+        once.
+        """
         self.fast_retry_until_ms = 0
-        """Until this time the leader's broker is known to be lost, and election timeouts are short."""
+        """After the connection to the leader's broker was lost, election timeouts are short until this
+        time.
+        """
         self.asked_ms = 0
-        """When this node last asked for a vote or pre-vote, and nobody who leads has answered since; 0: it
-        has not."""
+        """When this node last requested a vote or pre-vote. The value is 0 if it has not, or if it has heard
+        from a leader since.
+        """
         voters = self.confs.current.voters
         self.awaited = self.vote or (voters[0] if self.term == 0 and voters else 0)
-        """Who is about to lead, as far as this node knows: who got its vote, and in a new group the
-        first voter, which campaigns as soon as it is there. 0: nobody."""
+        """The replica that this node expects to become leader, or 0 if there is none. This is the replica
+        that it voted for or, in a new group, the first voter, which campaigns as soon as it is created.
+        """
         self.awaited_ms = now_ms
-        """Since when."""
+        """When this node started waiting for the replica ``awaited`` to win its election."""
         self.promised_to = 0
-        """Whose pre-vote this node granted last: it will also vote for that replica in ``promised_term``."""
+        """The replica whose pre-vote this node granted last. The node will also vote for it in
+        ``promised_term``.
+        """
         self.promised_term = 0
         # candidates
         self.may_win = False
-        """A majority of the voters was on living brokers when this node began to campaign."""
+        """True if a majority of the voters was on live brokers when this node began to campaign."""
         self.votes: dict[int, bool] = {}
         self.consents: set[int] = set()
-        """Who of those that voted for this node is in doubt (see ``amnesia``)."""
+        """The voters that support this candidate but are in doubt, so that their support is weaker than a
+        full vote (see ``amnesia``).
+        """
         # followers
         self.matched_index = 0
-        """The log is known to agree with that of this term's leader up to here."""
+        """The log is known to match the log of this term's leader up to this index."""
         self.acked_index = 0
         self.ack_due_index = -1
-        """Send an acknowledgement once this index is durable, even if it is no news; -1: none is due."""
+        """An acknowledgement is sent once this index is durable, even if it tells the leader nothing new. The
+        value is -1 if none is due.
+        """
         # leader
         self.progress: dict[int, Progress] = {}
         self.term_start = 0
-        """Index of this term's no-op."""
+        """The index of the no-op with which this leader began its term."""
         self.uncommitted_bytes = 0
         self.idle_seen = (0, 0)
-        """(last index, round of reads) when the group was last found active."""
+        """The (last index, read round) at the last idle check that found activity. A change means that the
+        group is not idle.
+        """
         self.idle_since_ms = 0
         self.transfer_to = 0
-        """Follower to which leadership is being transferred; 0: none."""
+        """The follower to which leadership is being transferred, or 0 if no transfer is in progress."""
         self.transfer_until_ms = 0
         self.transfer_told_ms = 0
-        """When that follower was told to campaign; 0: it was not yet."""
+        """When the target of the leadership transfer was sent TimeoutNow, or 0 if it has not been sent
+        yet.
+        """
         self.reads = ReadQueue()
         self.replication_due = False
-        """Something may have to be sent to followers; checked once, when Ready is taken."""
+        """True if something may have to be sent to followers. The flag is checked once, when the host takes
+        the Ready.
+        """
         # outbox
         self.messages: list[Message] = []
         self.loads: list[LoadRequest] = []
@@ -193,12 +227,14 @@ class Node:
 
     @property
     def is_promotable(self) -> bool:
-        """Whether this node may campaign: it is a voter of the configuration in force, or of one that may
-        still turn out to be, and not amnesiac.
+        """Whether this node may campaign.
+
+        The node must be a voter in the current configuration, or in an earlier one that may still end up in
+        effect. It must not be amnesiac, unless it is only in doubt.
 
         A leader may append the configuration that removes it, and fail before any other node has that entry.
         Its log may then be the longest, so nodes that need its vote cannot win. It must be able to campaign
-        itself and finish the change (thesis section 4.2.2). Its own vote does not count then.
+        itself and finish the change (thesis section 4.2.2). Its own vote does not count in that election.
         """
         if self.amnesiac and not self.in_doubt:
             return False
@@ -206,47 +242,51 @@ class Node:
 
     @property
     def conf_settled(self) -> bool:
-        """Whether the configuration in force is committed and not joint."""
+        """Whether the current configuration is committed and not joint."""
         return self.log.commit >= self.confs.current_index and not self.confs.current.is_joint
 
     def rank(self, lost: int) -> int:
-        """Number of voters with a lower id than this node, not counting ``lost``."""
+        """Return the number of voters with a lower id than this node, not counting the replica ``lost``."""
         return sum(1 for voter in voter_ids(self.confs.current) if voter < self.id and voter != lost)
 
     # -- time ------------------------------------------------------------------------------------------------
 
     @property
     def alive_since_ms(self) -> int:
-        """A broker that was heard after this time is alive."""
+        """The liveness cutoff: a broker counts as alive if it was heard from after this time."""
         return max(0, self.now_ms - self.config.election_timeout_ms)
 
     def advance(self, now_ms: int) -> None:
-        """Set the time to the host's; it never goes back."""
+        """Advance the node's clock to the host's time. The clock never goes backwards."""
         if now_ms > self.now_ms:
             self.now_ms = now_ms
 
     def arm_election(self) -> None:
-        """Wait for a full random timeout before campaigning (Raft section 5.2: randomness avoids split
-        votes)."""
+        """Restart the election timer with a random timeout, which avoids split votes (Raft section 5.2)."""
         timeout = self.config.election_timeout_ms
         self.deadline_ms = self.now_ms + timeout + int(timeout * self.random.random())
         self.forgave_stall = False
         self.quiet = False
 
     def tick_soon(self) -> None:
-        """On a leader: followers have something to answer or to be told, so look after them within a
-        heartbeat's time."""
+        """Make this leader's next tick happen within one heartbeat interval, because followers have something
+        to acknowledge or to be told.
+        """
         self.deadline_ms = min(self.deadline_ms, self.now_ms + self.config.heartbeat_ms)
 
     def quiesce(self) -> None:
-        """Become quiet, as a leader or as a follower. A host may have thousands of quiet groups, so they keep
-        no entries in memory; no follower needs them."""
+        """Quiesce this leader or follower: stop its timer and evict its entries from memory.
+
+        A host may have thousands of quiesced groups, and no follower needs their entries.
+        """
         self.quiet = True
         self.deadline_ms = NEVER
         self.log.evict(0, self.durability.index)
 
     def wake(self) -> None:
-        """Start the ordinary timers again. The quiet time does not count as silence of anybody."""
+        """Restart the timers of a quiesced node. The time spent quiesced does not count as silence of any
+        member.
+        """
         if not self.quiet:
             return
         if self.role is LEADER:
@@ -260,7 +300,9 @@ class Node:
 
     @property
     def in_lease(self) -> bool:
-        """Whether votes must be refused because there is a leader (thesis section 4.2.3)."""
+        """Whether this node must reject vote requests because it has a current leader (thesis section
+        4.2.3).
+        """
         if self.role is LEADER:
             return True
         heard_ms = max(self.leader_heard_ms, self.broker_heard_ms)
@@ -269,7 +311,9 @@ class Node:
     # -- roles -----------------------------------------------------------------------------------------------
 
     def become_follower(self, term: int, leader: int) -> None:
-        """Follow ``leader`` (0: not known yet) in ``term``, which is the current or a later one."""
+        """Become a follower of ``leader`` (0 if unknown) in ``term``, which must be the current term or a
+        later one.
+        """
         ensure(term >= self.term, term, self.term)
         self.asked_ms = 0
         if term > self.term:
@@ -297,11 +341,11 @@ class Node:
         self.snapshots.clear()
         if leader or self.now_ms >= self.fast_retry_until_ms:
             self.arm_election()
-        # Otherwise the leader's broker is known to be lost, and a message of another candidate must not delay
-        # this node's next try.
+        # Otherwise the leader's broker is known to be lost. The timer is then left alone, because a message
+        # from another candidate must not delay this node's next attempt.
 
     def heard_leader(self, leader: int) -> None:
-        """A message of this term's leader arrived: renew its lease."""
+        """Renew the lease and restart the election timer, after a message from this term's leader."""
         ensure(self.role is not LEADER, "two leaders in a term", self.term, self.id, leader)
         if self.leader != leader:
             ensure(self.leader == 0, "two leaders in a term", self.term, self.leader, leader)
@@ -314,7 +358,7 @@ class Node:
     # -- log -------------------------------------------------------------------------------------------------
 
     def append(self, entries: Sequence[Entry]) -> bool:
-        """Add entries at the end. Returns whether the configuration changed."""
+        """Append entries to the log, and return whether the configuration changed."""
         self.log.append(entries)
         changed = False
         for entry in entries:
@@ -324,7 +368,7 @@ class Node:
         return changed
 
     def truncate(self, index: int) -> bool:
-        """Truncate the log from ``index`` on. Returns whether the configuration changed."""
+        """Truncate the log from ``index`` on, and return whether the configuration changed."""
         self.log.truncate(index)
         self.durability.truncate(index)
         return self.confs.truncate(index)

@@ -65,36 +65,39 @@ class Progress:
         self.next = next_index
         self.state = ProgressState.PROBE
         self.paused = False
-        """PROBE: a probe was sent and is not answered."""
+        """In the PROBE state: True while a probe has been sent and not answered."""
         self.probe_pending = False
-        """PROBE: it was still not answered when a heartbeat was. Its entries may be on their way, so the next
-        probe brings none."""
+        """In the PROBE state: True if the follower answered a heartbeat while the last probe was still
+        unanswered. That probe's entries may still be in flight, so the next probe carries none.
+        """
         self.commit_sent = 0
         """The commit index that was last sent to the follower."""
         self.heard_ms = now_ms
-        """Time of the follower's last answer (for CheckQuorum)."""
+        """The time of the follower's last response (for CheckQuorum)."""
         self.asked_ms = 0
-        """When the heartbeat was sent that the follower has not answered; 0: there is none."""
+        """When the heartbeat that the follower has not answered yet was sent, or 0 if there is none."""
         self.told_ms = now_ms
         """When the last heartbeat was sent."""
         self.connected = True
         self.loading = False
-        """The host is reading entries for it (LoadRequest)."""
+        """True while the host is loading entries from storage for this follower (LoadRequest)."""
         self.window_needed = 0
-        """Size of the next entry, which was read and did not fit into the window. It is not read again until
-        there is room for it."""
+        """The size of the next entry, if it was loaded but did not fit into the in-flight window. The entry
+        is not loaded again until there is room for it.
+        """
         self.read_round = 0
-        """The last round of reads that the follower confirmed."""
+        """The last ReadIndex heartbeat round that the follower has confirmed."""
         self.inflight_bytes = 0
         self._inflight: deque[tuple[int, int]] = deque()
         self.seen_match = -1
         self.seen_last = -1
-        """``match`` and the follower's last index at its previous heartbeat response. If both are unchanged
-        at the next one, a message may be lost."""
+        """``match`` and the follower's last index at the time of its previous heartbeat response. If both are
+        unchanged at the next response, a message may have been lost.
+        """
 
     @property
     def inflight_messages(self) -> int:
-        """Number of messages with entries that are not acknowledged."""
+        """The number of messages with entries that the follower has not acknowledged."""
         return len(self._inflight)
 
     def become_probe(self) -> None:
@@ -103,12 +106,12 @@ class Progress:
         self.next = self.match + 1
 
     def become_replicate(self) -> None:
-        """The logs agree at ``match``: send entries from there on."""
+        """Enter the REPLICATE state: the logs match up to ``match``, so stream the entries after it."""
         self._reset(ProgressState.REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self) -> None:
-        """The follower needs a snapshot: send no entries until it has acknowledged one."""
+        """Enter the SNAPSHOT state: send no entries until the follower has acknowledged a snapshot."""
         self._reset(ProgressState.SNAPSHOT)
 
     def _reset(self, state: ProgressState) -> None:
@@ -122,18 +125,20 @@ class Progress:
         self.commit_sent = min(self.commit_sent, self.match)
 
     def window_bytes(self, messages_max: int, bytes_max: int) -> int:
-        """Bytes that may still be sent; 0 when the window is full."""
+        """Return how many more bytes may be sent, or 0 if the in-flight window is full."""
         if len(self._inflight) >= messages_max or self.inflight_bytes >= bytes_max:
             return 0
         return bytes_max - self.inflight_bytes
 
     def fits(self, size: int, window: int) -> bool:
-        """Whether a message of ``size`` bytes may be sent with ``window`` bytes left. If nothing is in
-        flight, any may."""
+        """Return whether a message of ``size`` bytes may be sent when ``window`` bytes are left.
+
+        A message of any size may be sent if nothing is in flight.
+        """
         return size <= window or not self._inflight
 
     def sent(self, last_index: int, size: int) -> None:
-        """A message with ``size`` bytes of entries up to ``last_index`` was sent (REPLICATE)."""
+        """Record that ``size`` bytes of entries up to ``last_index`` were sent in the REPLICATE state."""
         ensure(last_index >= self.next, last_index, self.next)
         self._inflight.append((last_index, size))
         self.inflight_bytes += size
@@ -141,7 +146,9 @@ class Progress:
         self.next = last_index + 1
 
     def acknowledged(self, index: int) -> bool:
-        """The follower's log is durable and agrees up to ``index``. Returns whether that is new."""
+        """Record that the follower's log is durable and matches up to ``index``. Returns True if ``match``
+        advanced.
+        """
         inflight = self._inflight
         while inflight and inflight[0][0] <= index:
             self.inflight_bytes -= inflight.popleft()[1]
@@ -153,15 +160,15 @@ class Progress:
         return True
 
     def rejected(self, index: int, meet: int) -> bool:
-        """The follower rejected ``prev_index == index``; the logs can agree up to ``meet`` at most.
+        """Record that the follower rejected the append whose ``prev_index`` was ``index``.
 
-        Returns False for a stale rejection, of a message from before the last transition, which changes
-        nothing.
+        ``meet`` is the highest index at which the logs can still match. Returns False, and changes nothing,
+        if the rejection is stale because the message was sent before the last state transition.
         """
         if self.state is ProgressState.REPLICATE:
-            stale = index <= self.match  # it has accepted as much since
+            stale = index <= self.match  # The follower has acknowledged this index since.
         elif self.state is ProgressState.PROBE:
-            stale = index != self.next - 1  # not an answer to the current probe
+            stale = index != self.next - 1  # Any other index is not a response to the current probe.
         else:
             stale = True
         if stale:
@@ -171,7 +178,7 @@ class Progress:
         return True
 
     def check(self) -> None:
-        """Assert the invariants of this view."""
+        """Assert the invariants of the follower's progress."""
         ensure(0 <= self.match < self.next, self)
         ensure(self.inflight_bytes == sum(size for _, size in self._inflight), self)
         if self.state is not ProgressState.REPLICATE:

@@ -1,4 +1,4 @@
-"""How entries get into a leader's log: proposals, configuration changes, and the leader's own entries."""
+"""Appends entries to a leader's log: proposals, configuration changes, and the leader's own entries."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from raftlog.record.frame import CONF, FRAME_HEADER_BYTES, Buffer
 
 
 def require_leader(node: Node) -> None:
-    """Raise NotLeader unless ``node`` leads. The error names no leader, because clients expect a broker id
-    and the core knows only replicas."""
+    """Raise NotLeader unless ``node`` is the leader.
+
+    The error does not name a leader, because clients expect a broker id and the core knows only replica ids.
+    """
     if node.role is not LEADER:
         raise NotLeader(f"replica {node.id} does not lead in term {node.term}", leader=None, term=node.term)
 
@@ -42,9 +44,9 @@ def propose_conf(
 ) -> Entry:
     """Begin a configuration change (see RawNode.propose_conf).
 
-    Only one change at a time, and none before this term's no-op is committed. Otherwise two leaders could
-    each commit a change that the other does not know, with majorities that do not overlap (the bug in the
-    thesis' single-server change, raft-dev, July 2015).
+    Only one change may be in progress, and none may begin before this term's no-op is committed. Otherwise
+    two leaders could each commit a change that the other does not know about, with majorities that do not
+    overlap (the bug in the thesis' single-server change, raft-dev, July 2015).
     """
     require_leader(node)
     if node.transfer_to:
@@ -58,7 +60,7 @@ def propose_conf(
 
 
 def append_entry(node: Node, kind: int, payload: Buffer, leader_time_ms: int, head: bytes = b"") -> Entry:
-    """Encode an entry and append it. The leader's time never decreases along the log."""
+    """Encode an entry and append it. Its leader time is raised to that of the previous entry if necessary."""
     if node.quiet:
         node.wake()
     log = node.log
@@ -79,12 +81,12 @@ def append_entry(node: Node, kind: int, payload: Buffer, leader_time_ms: int, he
 
 
 def track_members(node: Node) -> None:
-    """Make ``progress`` contain exactly the other members of the configuration in force."""
+    """Make ``progress`` contain exactly the other members of the current configuration."""
     members = node.confs.current.members - {node.id}
     for gone in [replica for replica in node.progress if replica not in members]:
         del node.progress[gone]
     for replica in sorted(members - node.progress.keys()):
         node.progress[replica] = Progress(replica, node.log.last_index + 1, node.now_ms)
     if not is_voter(node.confs.current, node.transfer_to):
-        node.transfer_to = 0  # it is to lose its vote, so the transfer is pointless
+        node.transfer_to = 0  # The target is about to stop being a voter, so the transfer is pointless.
     node.replication_due = True

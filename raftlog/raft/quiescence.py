@@ -1,4 +1,4 @@
-"""Quiet groups: an idle group sends no messages and has no timers (*quiescence*, as in CockroachDB).
+"""Quiescence, as in CockroachDB: an idle Raft group sends no messages and has no timers.
 
 ::
 
@@ -7,28 +7,30 @@
               ▲      last message: Heartbeat(quiet)     │        ▲     Heartbeat(quiet)       │
               └───── a proposal, a read, any message ───┘        └─ any message, RawNode.wake ┘
 
-A quiet node has no deadline. Instead its host monitors the *brokers* of its members: each pair of brokers
-exchanges one message per heartbeat interval, however many groups they share. The host wakes a quiet node
-(``RawNode.wake``) when it has not heard from a broker that the group depends on for an election timeout, or
-when that broker says that its replica is out of service. From then on the ordinary timers apply.
+A quiesced (``quiet``) node has no deadline. Instead, its host monitors the *brokers* of the group's members:
+each pair of brokers exchanges one message per heartbeat interval, however many groups they share. The host
+wakes a quiesced node (``RawNode.wake``) when it has not heard for an election timeout from a broker that the
+group depends on, or when that broker reports that its replica is out of service. From then on the normal
+timers apply.
 
-Why it is safe: being quiet changes no log, no term and no vote. It only delays campaigns and extends the
-lease. A lease only delays votes, and no proof of safety uses it.
+Safety: quiescing changes no log, term or vote. It only delays campaigns and extends the lease. A lease only
+delays votes, and no safety proof relies on it.
 
-Why it is live: a quiet follower has a leader L that may have stepped down without its knowledge.
+Liveness: the leader L of a quiesced follower may have stepped down without the follower's knowledge. There
+are four cases:
 
-- L's host is dead, cut off or frozen: this host does not hear from it, and wakes the follower.
-- L is out of service on a running host: that host says so, and this host wakes the follower.
-- L is a follower now, in any term: then it is awake and has an election timer. When that expires, L asks for
-  a (pre-)vote. The request wakes the follower, and ends L's lease because it comes from L (see
-  ``RawNode.step``). L asks no learner, so that one asks L when its vote is wanted.
-- Another node leads: to that leader this follower is not up to date, so the leader is awake and sends to it.
-  If the leader's host is not connected to the follower's, it may rest until the host reports the connection
-  (``RawNode.peer_restored``).
+- L's host is dead, unreachable or frozen. The follower's host does not hear from it, and wakes the follower.
+- L is out of service on a running host. That host reports this, and the follower's host wakes the follower.
+- L is now a follower, in any term. It is then awake and has an election timer. When the timer expires, L
+  requests a (pre-)vote. The request wakes the follower, and ends L's lease because it comes from L (see
+  ``RawNode.step``). L does not ask learners, so a learner checks with L when its vote is requested.
+- Another node is the leader. For that leader this follower is not up to date, so the leader stays awake and
+  sends to it. If the leader's host is not connected to the follower's, the leader may stay quiesced until the
+  host reports the connection (``RawNode.peer_restored``).
 
-A message lost with a connection leads to one of these cases too, because the host learns that the connection
-broke (``RawNode.peer_lost``). If the quiet heartbeat itself is lost, the follower's timer runs out and its
-pre-vote wakes the leader.
+A message that is lost with a connection also leads to one of these cases, because the host learns that the
+connection broke (``RawNode.peer_lost``). If the quiescing heartbeat itself is lost, the follower's timer
+expires and its pre-vote wakes the leader.
 """
 
 from __future__ import annotations
@@ -42,8 +44,11 @@ from raftlog.raft.types import Heartbeat, HeartbeatResponse, Message, Role
 
 
 def quiesce_if_idle(node: Node) -> bool:
-    """On a leader whose heartbeats are due: if the group was idle for long enough and every member is up to
-    date, send the last heartbeat and become quiet. Returns whether it did."""
+    """Quiesce this leader if the group has been idle for long enough and every member is up to date.
+
+    This is called when heartbeats are due. The leader sends a final heartbeat before it quiesces. Returns
+    True if it has quiesced.
+    """
     seen = (node.log.last_index, node.reads.round)
     if seen != node.idle_seen:
         node.idle_seen = seen
@@ -65,8 +70,11 @@ def quiesce_if_idle(node: Node) -> bool:
 
 
 def _is_group_up_to_date(node: Node) -> bool:
-    """Whether nothing is pending, and all members that can be reached hold the whole log, as far as this
-    leader knows. Nothing can be done for the others until the host says that they are back."""
+    """Return whether nothing is pending and all reachable members are known to hold the whole log.
+
+    Unreachable members are ignored, because nothing can be sent to them until the host reports that they are
+    back.
+    """
     log, reads = node.log, node.reads
     connected = {replica: progress.connected for replica, progress in node.progress.items()}
     connected[node.id] = True
@@ -84,8 +92,10 @@ def _is_group_up_to_date(node: Node) -> bool:
 
 
 def _is_up_to_date(node: Node, progress: Progress) -> bool:
-    """Whether this follower has the whole log and has answered the last heartbeat. An answer that is still on
-    its way would wake the leader at once."""
+    """Return whether this follower has the whole log and has answered the last heartbeat.
+
+    A response that is still in flight would wake the leader again immediately.
+    """
     return (
         progress.state is ProgressState.REPLICATE
         and progress.match == node.log.last_index
@@ -94,9 +104,10 @@ def _is_up_to_date(node: Node, progress: Progress) -> bool:
 
 
 def quiesce_with_leader(node: Node, message: Heartbeat) -> bool:
-    """On a follower, after a heartbeat: become quiet if it was the leader's last one and the logs are equal.
-    Returns whether they are. Otherwise the follower answers, as it does any heartbeat, and that wakes the
-    leader.
+    """Quiesce this follower if ``message`` is the leader's final heartbeat and the logs are equal.
+
+    Returns True if the follower has quiesced. Otherwise it responds as to any other heartbeat, which wakes
+    the leader.
 
     Committed entries are the same everywhere, so equal indexes mean equal logs.
     """
@@ -108,8 +119,11 @@ def quiesce_with_leader(node: Node, message: Heartbeat) -> bool:
 
 
 def is_no_news(node: Node, message: Message) -> bool:
-    """Whether a message leaves a node at rest: the leader's last word, and answers to earlier heartbeats that
-    come late, on a busy broker, and say what the leader knows."""
+    """Return whether a quiesced node can receive ``message`` without waking up.
+
+    This is true for the leader's final heartbeat. It is also true for late responses to earlier heartbeats,
+    which occur on a busy broker, if they tell the leader nothing new.
+    """
     if isinstance(message, Heartbeat):
         return message.quiet
     return (
@@ -121,7 +135,7 @@ def is_no_news(node: Node, message: Message) -> bool:
 
 
 def wake(node: Node, heard_ms: Mapping[int, int]) -> None:
-    """Wake a quiet node, given when the host last heard the brokers of its members; see RawNode.wake."""
+    """Wake a quiesced node, given when the host last heard from each member's broker. See RawNode.wake."""
     if node.quiet:
         node.wake()
     elif node.role is Role.LEADER:
@@ -132,12 +146,12 @@ def wake(node: Node, heard_ms: Mapping[int, int]) -> None:
     else:
         return
     if node.role is Role.LEADER:
-        # For CheckQuorum, messages of the brokers count as answers of their quiet replicas.
+        # For CheckQuorum, a message from a broker counts as a response from its quiesced replica.
         for replica, progress in node.progress.items():
             progress.heard_ms = min(node.now_ms, heard_ms.get(replica, node.now_ms))
     else:
         node.broker_heard_ms = heard_ms.get(node.leader or node.awaited, 0)
-        # The timeout counts from the last message of the leader's broker, as if that had been a heartbeat of
-        # this group.
+        # The timeout counts from the last message of the leader's broker, as if that message had been a
+        # heartbeat of this group.
         elapsed = node.now_ms - max(node.leader_heard_ms, node.broker_heard_ms)
         node.deadline_ms = max(node.now_ms, node.deadline_ms - elapsed)

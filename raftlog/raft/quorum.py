@@ -1,8 +1,7 @@
-"""Majorities: what the voters of a configuration have decided, or both halves of a joint one.
+"""Quorum calculations for simple and joint configurations, as pure functions on a ConfState.
 
-Pure functions on a ConfState. In a joint configuration a decision needs a majority of each half (thesis
-section 4.3). So an index is committed up to the lower of the two halves' indexes, and an election is won if
-both halves are.
+In a joint configuration, a decision needs a majority of each half (thesis section 4.3). The commit index is
+therefore the lower of the two halves' indexes, and an election is won only if it is won in both halves.
 """
 
 from __future__ import annotations
@@ -21,33 +20,33 @@ class VoteResult(Enum):
 
 
 def majority(count: int) -> int:
-    """How many of ``count`` voters are a majority."""
+    """Return the size of a majority of ``count`` voters."""
     return count // 2 + 1
 
 
 def voter_ids(conf: ConfState) -> list[int]:
-    """All voters, each once, in ascending order."""
+    """Return the ids of the voters in both halves of the configuration, sorted and without duplicates."""
     return sorted({*conf.voters, *conf.outgoing})
 
 
 def is_voter(conf: ConfState, replica: int) -> bool:
-    """Whether ``replica`` is a voter in either half."""
+    """Return whether ``replica`` is a voter in either half of a (possibly joint) configuration."""
     return replica in conf.voters or replica in conf.outgoing
 
 
 def _half_index(voters: Iterable[int], match: Mapping[int, int]) -> int:
     indexes = sorted(map(match.get, voters, repeat(0)))
-    # In ascending order, the element at (n - 1) // 2 and the n // 2 after it are a majority at or above its
-    # value.
+    # In ascending order, the element at (n - 1) // 2 and the n // 2 elements after it form a majority, and
+    # all of them are at least as high as that element.
     return indexes[(len(indexes) - 1) // 2]
 
 
 def quorum_index(conf: ConfState, match: Mapping[int, int]) -> int:
-    """The highest index that a quorum has reached.
+    """Return the highest index that a quorum has reached.
 
     Args:
-        conf: with at least one voter.
-        match: durable index of each replica; missing ones count as 0.
+        conf: A configuration with at least one voter.
+        match: The durable index of each replica. Missing replicas count as 0.
     """
     index = _half_index(conf.voters, match)
     if conf.outgoing:
@@ -74,7 +73,7 @@ def _half_result(voters: tuple[int, ...], votes: Mapping[int, bool]) -> VoteResu
 
 
 def vote_result(conf: ConfState, votes: Mapping[int, bool]) -> VoteResult:
-    """The result of an election given the votes so far. Only votes of voters count."""
+    """Return the result of an election, given the votes so far. Only the votes of voters count."""
     result = _half_result(conf.voters, votes)
     if not conf.outgoing:
         return result

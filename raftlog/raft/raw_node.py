@@ -1,4 +1,5 @@
-"""The interface of the Raft core: inputs go in, :class:`Ready` comes out. Nothing here does I/O.
+"""The interface of the Raft core. The host passes in inputs and takes out a :class:`Ready`. Nothing here does
+I/O.
 
 A host uses it like this::
 
@@ -9,9 +10,9 @@ A host uses it like this::
         network.send(ready.messages)        # at once: the core holds back those that must wait
         apply(ready.committed); node.applied_to(index)
 
-All calls come from one thread. A call that raises a typed error has changed nothing; an AssertionError
-(:class:`~raftlog.raft.log.LogDiverged` above all) means that an invariant is violated, and the replica must
-halt.
+All calls must come from one thread. A call that raises one of raftlog's errors has changed nothing. An
+AssertionError (most importantly :class:`~raftlog.raft.log.LogDiverged`) means that an invariant is violated,
+and the replica must halt.
 """
 
 from __future__ import annotations
@@ -70,10 +71,10 @@ class RawNode:
     """One replica's Raft state machine.
 
     Args:
-        config: settings, the replica id among them.
-        recovered: what storage found.
-        random: the only source of randomness; with a seed, every run is the same.
-        now_ms: monotonic time in milliseconds, as in every later call.
+        config: The settings, including the replica id.
+        recovered: The log and hard state that storage recovered.
+        random: The only source of randomness. With a fixed seed, every run is the same.
+        now_ms: The monotonic time in milliseconds, as in every later call.
     """
 
     __slots__ = ("_node", "_soft")
@@ -92,11 +93,10 @@ class RawNode:
         """Handle a message from another replica.
 
         Returns:
-            Whether the host has to look at this node: there is a Ready, or the node is quiet, or was until
-            now.
+            True if the host has to process this node: it has a Ready, is quiesced, or was quiesced until now.
 
         Raises:
-            LogDiverged: the sender's log and this one differ where Raft proves that they cannot.
+            LogDiverged: The sender's log differs from this one where Raft guarantees that they match.
         """
         node = self._node
         ensure(message.to == node.id, "came to another replica", message, node.id)
@@ -110,13 +110,15 @@ class RawNode:
         return rested or self.has_ready() or node.quiet
 
     def _admit(self, message: Message) -> bool:
-        """Compare terms (Raft section 5.1). Returns whether the message is to be handled."""
+        """Apply the rules for a message of a different term (Raft section 5.1), and return whether to handle
+        it.
+        """
         node = self._node
         if message.term < node.term:
             if isinstance(message, AppendRequest | Heartbeat | InstallSnapshot):
-                # The sender leads in an older term, perhaps because leases protect it while this node
-                # campaigned. This node's term makes it step down, and then this node can follow or be elected
-                # again.
+                # The sender is the leader of an older term, perhaps because leases protected it while this
+                # node campaigned. This node's higher term makes it step down, after which this node can
+                # follow a leader or be elected again.
                 node.messages.append(AppendResponse(message.sender, node.id, node.term, 0, True))
             elif isinstance(message, VoteRequest):
                 node.messages.append(VoteResponse(message.sender, node.id, node.term, False, message.pre))
@@ -125,7 +127,9 @@ class RawNode:
             return False
         if isinstance(message, VoteRequest):
             if message.sender == node.leader:
-                node.leader = 0  # it asks for a later term, so it no longer leads in this one: its lease ends
+                # The leader is campaigning for a later term, so it no longer leads in this one, and its lease
+                # ends.
+                node.leader = 0
             if node.in_lease and not message.transfer and not election.is_promised(node, message):
                 election.refuse_in_lease(node, message)
                 return False
@@ -143,14 +147,14 @@ class RawNode:
         heard_ms: Callable[[int], int] = _never,
         answered_ms: Callable[[int], int] = _never,
     ) -> None:
-        """Advance the time. Does nothing before ``deadline_ms``.
+        """Advance the time and run the node's timer. Nothing happens before ``deadline_ms``.
 
         Args:
-            now_ms: time.
-            heard_ms: replica id -> when the host last heard that replica's broker. 0: not lately, or the
-                replica is out of service.
-            answered_ms: replica id -> whatever this node had sent to that replica by then is answered, or
-                never will be.
+            now_ms: The current monotonic time.
+            heard_ms: Maps a replica id to when the host last heard from that replica's broker. Returns 0 if
+                that was not recently, or if the replica is out of service.
+            answered_ms: Maps a replica id to a time such that every message that this node had sent to the
+                replica until then has either been answered or never will be.
         """
         node = self._node
         node.advance(now_ms)
@@ -164,53 +168,59 @@ class RawNode:
 
     @property
     def deadline_ms(self) -> int:
-        """When ``tick`` next has something to do. Most inputs change it, and usually move it later."""
+        """The time at which ``tick`` next has work to do. Most inputs change it, and usually move it
+        later.
+        """
         return self._node.deadline_ms
 
     def propose(self, kind: int, payload: Buffer, leader_time_ms: int, head: bytes = b"") -> Entry:
-        """Append an entry as leader. It is committed when it appears in ``Ready.committed``.
+        """Append an entry as the leader. The entry is committed when it appears in ``Ready.committed``.
 
         Args:
-            kind: a FrameKind other than CONF.
-            payload: copied into the entry's frame.
-            leader_time_ms: of the entry, by :meth:`leader_time_ms`; if the last entry's time is later, that
-                is used.
-            head: the payload's first bytes, if they are apart.
+            kind: A FrameKind other than CONF.
+            payload: The data, which is copied into the encoded entry.
+            leader_time_ms: The entry's time, from :meth:`leader_time_ms`. If the previous entry's time is
+                later, that time is used instead.
+            head: An optional prefix of the payload, for callers that hold it in a separate buffer.
 
         Raises:
-            NotLeader: nothing happened; details: leader (replica id or None), term.
-            Busy: ``uncommitted_bytes_max`` would be passed; nothing happened.
+            NotLeader: This replica is not the leader. Nothing was appended. The details are ``leader``
+                (always None) and ``term``.
+            Busy: ``uncommitted_bytes_max`` would be exceeded, or leadership is being transferred. Nothing was
+                appended.
         """
         return proposals.propose(self._node, kind, payload, leader_time_ms, head)
 
     def propose_conf(
         self, voters: Iterable[int], learners: Iterable[int], leader_time_ms: int, version: int = 0
     ) -> Entry:
-        """Begin changing the configuration to these voters and learners, through a joint one if voters
-        change.
+        """Begin changing the configuration to the given voters and learners.
 
-        The change is complete once ``conf`` is no longer joint and its entry is committed. The leader appends
-        the second step itself. A leader that is no longer a voter steps down when that is committed.
+        If the voters change, the group passes through a joint configuration, and the leader appends the
+        second step itself. The change is complete once ``conf`` is no longer joint and its entry is
+        committed. A leader that is no longer a voter steps down at that point.
 
         Args:
-            voters: replica ids.
-            learners: replica ids.
-            leader_time_ms: of the entry.
-            version: see ``ConfState.version``; a new one may come with the same members.
+            voters: The replica ids of the new voters.
+            learners: The replica ids of the new learners.
+            leader_time_ms: The entry's time.
+            version: See ``ConfState.version``. The version may increase while the members stay the same.
 
         Raises:
-            NotLeader: nothing happened.
-            Busy: a change is under way, or the no-op is not committed yet; nothing happened.
-            ConfigError: not a possible configuration; new voters must be learners first.
+            NotLeader: This replica is not the leader. Nothing was appended.
+            Busy: Another change is in progress, or this term's no-op is not committed yet. Nothing was
+                appended.
+            ConfigError: The configuration is invalid. In particular, new voters must be learners first.
         """
         return proposals.propose_conf(self._node, voters, learners, leader_time_ms, version)
 
     def transfer_leadership(self, to: int, now_ms: int) -> None:
-        """Transfer leadership to the voter ``to``. Meanwhile, for at most an election timeout, proposals
-        raise Busy.
+        """Transfer leadership to the voter ``to``.
+
+        Proposals raise Busy during the transfer, which normally lasts at most one election timeout.
 
         Raises:
-            NotLeader: nothing happened.
+            NotLeader: This replica is not the leader. Nothing has changed.
             ConfigError: ``to`` is not a voter.
         """
         node = self._node
@@ -219,14 +229,13 @@ class RawNode:
         transfer.begin(node, to)
 
     def read_index(self, context: int, now_ms: int) -> None:
-        """Ask at which index a linearizable read may be served; the answer appears as (context, index) in
-        ``Ready.reads``.
+        """Request the index at which a linearizable read may be served.
 
-        No answer comes if leadership changes or a message is lost: the host must ask again with a new
-        context.
+        The result appears as (context, index) in ``Ready.reads``. No result comes if leadership changes or a
+        message is lost. The host must then retry with a new context.
 
         Raises:
-            NotLeader: no leader is known.
+            NotLeader: No leader is known.
         """
         node = self._node
         node.advance(now_ms)
@@ -238,16 +247,16 @@ class RawNode:
             proposals.require_leader(node)
 
     def accept_loss(self, now_ms: int, silence_ms: int) -> bool:
-        """Let an amnesiac replica vote and campaign again, although committed entries may be lost by that (an
+        """Allow an amnesiac replica to vote and campaign again, although this may lose committed entries (an
         unclean election).
 
         Args:
-            now_ms: time.
-            silence_ms: nothing happens if the replica has heard a leader within this time, because it can
-                then catch up with that leader.
+            now_ms: The current monotonic time.
+            silence_ms: Nothing happens if the replica has heard from a leader within this time, because it
+                can then catch up with that leader.
 
         Returns:
-            Whether the replica is an ordinary one now.
+            True if the replica is not amnesiac afterwards.
         """
         self._node.advance(now_ms)
         return amnesia.accept_loss(self._node, silence_ms)
@@ -258,8 +267,11 @@ class RawNode:
         heard_ms: Callable[[int], int] = _never,
         answered_ms: Callable[[int], int] = _never,
     ) -> None:
-        """Start a PreVote at once, if this replica may campaign and does not lead. If it campaigns already,
-        and voters have yet to answer, nothing happens. For the other two arguments see :meth:`tick`."""
+        """Start a PreVote immediately, if this replica may campaign and is not the leader.
+
+        Nothing happens if it is already campaigning and still expects responses. For ``heard_ms`` and
+        ``answered_ms``, see :meth:`tick`.
+        """
         node = self._node
         node.advance(now_ms)
         if node.role is not LEADER and node.is_promotable:
@@ -269,10 +281,10 @@ class RawNode:
             election.start_pre_vote(node, heard_ms)
 
     def peer_lost(self, replica: int, now_ms: int) -> None:
-        """The connection to ``replica``'s broker broke.
+        """Handle a broken connection to ``replica``'s broker.
 
-        If it was the leader, its lease ends here, and this replica campaigns early, in the order of ranks. A
-        leader sends nothing more to the replica until ``peer_restored``.
+        If ``replica`` was the leader, its lease ends on this node, which campaigns early, staggered by its
+        rank among the voters. A leader sends no more entries to the replica until ``peer_restored``.
         """
         node = self._node
         node.advance(now_ms)
@@ -284,13 +296,13 @@ class RawNode:
             election.leader_lost(node, replica)
 
     def peer_restored(self, replica: int, now_ms: int, *, forgot: bool = False) -> None:
-        """The connection to ``replica``'s broker is back: a leader probes at once.
+        """Handle a restored connection to ``replica``'s broker. A leader probes the replica immediately.
 
         Args:
-            replica: the peer.
-            now_ms: time.
-            forgot: the peer is a new incarnation and may have lost entries that the former one acknowledged
-                (a power cut with ``flush="interval"``). Those acknowledgements no longer count, and none of
+            replica: The peer's replica id.
+            now_ms: The current monotonic time.
+            forgot: True if the peer has restarted and may have lost entries that it acknowledged before (a
+                power failure with ``flush="interval"``). Those acknowledgements no longer count, and none of
                 them may be passed to ``step`` after this call.
         """
         node = self._node
@@ -302,33 +314,37 @@ class RawNode:
             election.peer_restored(node, replica)
 
     def wake(self, now_ms: int, heard_ms: Mapping[int, int]) -> None:
-        """Start the ordinary timers of a quiet node again. A node that is awake looks sooner after those
-        that it waits for.
+        """Restart the timers of a quiesced node. A node that is already awake checks sooner on the members
+        that it is waiting for.
 
-        The host must call this when it has not heard the broker of the node's leader, or on a leader the
-        broker of a connected member, for an election timeout, or when that broker was restarted. Proposals
-        and messages wake a node themselves.
+        The host must call this when it has not heard for an election timeout from the broker of the node's
+        leader (on a leader: from the broker of a connected member), or when that broker has restarted.
+        Proposals and messages wake a node by themselves.
 
         Args:
-            now_ms: time.
-            heard_ms: replica id -> when the host last heard its broker, as far as known. A follower's
-                election timeout counts from there. A leader steps down within a heartbeat's time if it has
-                not heard a quorum within an election timeout.
+            now_ms: The current monotonic time.
+            heard_ms: Maps replica ids to when the host last heard from their brokers, where known. A
+                follower's election timeout counts from that time. A leader steps down within one heartbeat
+                interval if it has not heard from a quorum within an election timeout.
         """
         node = self._node
         node.advance(now_ms)
         quiescence.wake(node, heard_ms)
 
     def leader_heard(self, heard_ms: int) -> None:
-        """The host last heard the broker of :attr:`leader` at ``heard_ms``, which renews a follower's lease
-        as a heartbeat would. Call this before passing a VoteRequest to a follower: its leader may be quiet,
-        or slow."""
+        """Record that the host last heard from the broker of :attr:`leader` at ``heard_ms``.
+
+        This renews a follower's lease as a heartbeat would. Call it before passing a VoteRequest to a
+        follower, because the leader may be quiesced or slow.
+        """
         if self._node.leader:
             self._node.broker_heard_ms = heard_ms
 
     def on_durable(self, sequence: int) -> bool:
-        """``Append.sequence`` and all before it are synced. Returns whether the host has to look at this
-        node."""
+        """Record that storage has synced all Appends up to ``sequence``.
+
+        Returns True if the host has to process this node, because it has a Ready or is quiesced.
+        """
         node = self._node
         for message in node.durability.confirm(sequence):
             self._release(message)
@@ -345,26 +361,31 @@ class RawNode:
         return self.has_ready() or node.quiet
 
     def _release(self, message: Message) -> None:
-        """Send a message that had to wait for a sync, unless its term is over."""
+        """Send a message that was held back until a sync, unless its term has ended."""
         if message.term != self._node.term:
             return
         if isinstance(message, VoteRequest) and self._node.role is not Role.CANDIDATE:
-            return  # this term has a leader now, and the log may have been truncated since
+            # This term now has a leader, and the log may have been truncated since the request was created.
+            return
         if message.to == self._node.id:
             _HANDLERS[type(message)](self._node, message)
         else:
             self._node.messages.append(message)
 
     def on_loaded(self, to: int, entries: Sequence[Entry]) -> None:
-        """The answer to a LoadRequest for ``to``: contiguous entries from its ``index`` on."""
+        """Deliver the result of a LoadRequest for follower ``to``: contiguous entries from the requested
+        index on.
+        """
         leader.on_loaded(self._node, to, entries)
 
     def on_load_failed(self, to: int) -> None:
-        """A LoadRequest for ``to`` failed. The core repeats it after the follower's next answer."""
+        """Report that a LoadRequest for follower ``to`` failed. The core retries after the follower's next
+        response.
+        """
         leader.on_load_failed(self._node, to)
 
     def applied_to(self, index: int) -> None:
-        """The host has applied the committed entries up to ``index``."""
+        """Record that the host has applied the committed entries up to ``index``."""
         node = self._node
         log = node.log
         ensure(log.applied <= index <= log.applying, index, log)
@@ -373,13 +394,19 @@ class RawNode:
             log.evict(node.config.cache_bytes_max, node.durability.index)
 
     def evict(self, index: int) -> None:
-        """The host has dropped the entries up to ``index``, durable and applied ones, from its memory. For a
-        follower that needs them there will be a LoadRequest."""
+        """Evict the durable and applied entries up to ``index`` from memory, after the host has dropped its
+        own copies.
+
+        If a follower needs them later, the core issues a LoadRequest.
+        """
         self._node.log.evict(0, min(index, self._node.durability.index))
 
     def step_down(self, now_ms: int) -> None:
-        """Stop leading, in the same term, for example because the host's disk stalls. The follower with the
-        longest log campaigns at once; this replica waits for a full election timeout."""
+        """Stop leading without changing the term, for example because the host's disk has stalled.
+
+        The follower with the longest log campaigns immediately, while this replica waits for a full election
+        timeout.
+        """
         node = self._node
         node.advance(now_ms)
         if node.role is LEADER:
@@ -387,17 +414,17 @@ class RawNode:
             leader.step_down(node)
 
     def restore(self, snapshot: Snapshot, now_ms: int, *, leader_time_ms: int = 0) -> bool:
-        """The host holds ``snapshot`` durably; this follower's log is to begin after it.
+        """Make this follower's log begin after ``snapshot``, which the host has stored durably.
 
-        If this returns True, the snapshot replaces log and state machine. The host must make storage do the
-        same durably (term and vote of earlier appends remain), and load the state machine, before it takes
-        the next Ready, which tells the leader. If this returns False, the log has everything that the
-        snapshot covers, and nothing changes.
+        If this returns True, the snapshot replaces the log and the state machine. The host must then durably
+        make the same change in storage (keeping the term and vote of earlier appends) and load the state
+        machine. It must do both before it takes the next Ready, which notifies the leader. If this returns
+        False, the log already has everything that the snapshot covers, and is kept.
 
         Args:
-            snapshot: its ``conf`` becomes the configuration in force.
-            now_ms: time.
-            leader_time_ms: time of the entry at the snapshot's index, if known.
+            snapshot: The snapshot. Its ``conf`` becomes the current configuration.
+            now_ms: The current monotonic time.
+            leader_time_ms: The time of the entry at the snapshot's index, if known.
         """
         node = self._node
         node.advance(now_ms)
@@ -405,20 +432,22 @@ class RawNode:
         return follower.restore(node, snapshot, leader_time_ms)
 
     def on_snapshot_sent(self, to: int, index: int) -> None:
-        """Follower ``to`` has installed the snapshot at ``index``. The host must call this or
-        :meth:`on_snapshot_failed` for each replica in ``Ready.snapshots``, because the core sends it nothing
-        else until then."""
+        """Report that follower ``to`` has installed the snapshot at ``index``.
+
+        The host must call this or :meth:`on_snapshot_failed` for each replica in ``Ready.snapshots``, because
+        the core sends that replica no entries until then.
+        """
         leader.on_snapshot_sent(self._node, to, index)
 
     def on_snapshot_failed(self, to: int) -> None:
-        """A snapshot could not be sent to ``to``. The core asks for it again later."""
+        """Report that a snapshot could not be sent to follower ``to``. The core requests it again later."""
         leader.on_snapshot_failed(self._node, to)
 
     def on_prefix_dropped(self, first_index: int, prev_crc: int) -> None:
-        """Storage removed the entries below ``first_index``; ``prev_crc`` is the crc of the last one removed.
+        """Report that storage has removed the entries below ``first_index``.
 
-        Only applied and durable entries may be removed, and a snapshot at or above ``first_index - 1`` must
-        exist.
+        ``prev_crc`` is the CRC of the last removed entry. Only applied and durable entries may be removed,
+        and a snapshot at or above ``first_index - 1`` must exist.
         """
         node = self._node
         ensure(first_index <= node.durability.index + 1, first_index, node.durability.index)
@@ -426,14 +455,16 @@ class RawNode:
         node.confs.forget_below(first_index - 1)
 
     def conf_at(self, index: int) -> ConfState:
-        """The configuration in force at ``index``, for a snapshot there. ``index`` must be at least
-        ``first_index - 1``."""
+        """Return the configuration that was in effect at ``index``, for a snapshot at that index.
+
+        ``index`` must be at least ``first_index - 1``.
+        """
         return self._node.confs.at(index)
 
     # -- outputs ---------------------------------------------------------------------------------------------
 
     def has_ready(self) -> bool:
-        """Whether ``ready()`` has anything to return."""
+        """Return whether ``ready()`` has any work for the host."""
         node = self._node
         log, handed = node.log, node.last_hard_state
         return bool(
@@ -451,7 +482,7 @@ class RawNode:
         )
 
     def ready(self) -> Ready:
-        """Return what the host must do now; each thing once."""
+        """Return the work that the host must do now. Each item is returned only once."""
         node = self._node
         if node.replication_due:
             leader.replicate(node)
@@ -483,8 +514,12 @@ class RawNode:
         )
 
     def _take_append(self) -> Append:
-        """Entries that storage does not have, and term and vote if they changed. The commit index is written
-        with them, never alone: without it, recovery only takes more time."""
+        """Build an Append with the entries that storage does not have yet, and the hard state if it has
+        changed.
+
+        A new commit index is written along with other changes, but never on its own. Losing it only makes
+        recovery take longer.
+        """
         node = self._node
         entries = node.log.take_unpersisted()
         hard_state = HardState(node.term, node.vote, node.log.commit)
@@ -509,29 +544,33 @@ class RawNode:
 
     @property
     def vote(self) -> int:
-        """The replica that this one voted for in this term; 0: none."""
+        """The replica that this one voted for in the current term, or 0 if it has not voted."""
         return self._node.vote
 
     @property
     def leader(self) -> int:
-        """The leader as far as this replica knows; 0: unknown."""
+        """The leader as far as this replica knows, or 0 if it is unknown."""
         return self._node.leader
 
     @property
     def expected_leader(self) -> int:
-        """The leader, or else the replica that this one expects to be elected; 0: unknown."""
+        """The leader or, if there is none, the replica that is expected to be elected. The value is 0 if
+        neither is known.
+        """
         return self._node.leader or self._node.awaited
 
     @property
     def serving(self) -> bool:
-        """Whether this is a leader whose own no-op is applied. Its state machine then has everything that was
-        ever committed (Raft section 8)."""
+        """Whether this node is the leader and has applied the no-op of its term.
+
+        Its state machine then contains everything that was ever committed (Raft section 8).
+        """
         node = self._node
         return node.role is LEADER and node.log.applied >= node.term_start
 
     @property
     def quiet(self) -> bool:
-        """Whether this node is quiet: it has no deadline until something wakes it (see ``quiescence``)."""
+        """Whether this node is quiesced: it has no deadline until something wakes it (see ``quiescence``)."""
         return self._node.quiet
 
     @property
@@ -542,12 +581,14 @@ class RawNode:
 
     @property
     def was_cured(self) -> bool:
-        """Whether its amnesia has ended because it caught up with a leader, and not in another way."""
+        """Whether this replica was amnesiac (may have lost entries) and recovered by catching up with a
+        leader, rather than by an election or by accepting the loss.
+        """
         return self._node.was_cured
 
     @property
     def leader_heard_ms(self) -> int:
-        """When this replica last heard a leader; if it leads, before it was elected."""
+        """When this replica last heard from a leader. On a leader, this is a time before its own election."""
         return self._node.leader_heard_ms
 
     @property
@@ -560,7 +601,7 @@ class RawNode:
 
     @property
     def durable_index(self) -> int:
-        """The log is durable here up to this index."""
+        """The index up to which this replica's log is durable."""
         return self._node.durability.index
 
     @property
@@ -574,54 +615,58 @@ class RawNode:
 
     @property
     def last_crc(self) -> int:
-        """crc of the last entry's frame: ``prev_crc`` of the next."""
+        """The CRC of the last entry, which becomes the ``prev_crc`` of the next one."""
         return self._node.log.last_crc
 
     def leader_time_ms(self, now_ms: int, wall_ms: int) -> int:
-        """The leader time of an entry that is proposed now (see ``log_time``). The first one in a log has
-        that of the wall clock, which matters to nobody afterwards."""
+        """Return the log time for an entry that is proposed now (see ``log_time``).
+
+        The first entry of a log takes its time from the wall clock. After that, the wall clock has no effect.
+        """
         return self._node.log_time.begin(wall_ms, now_ms)
 
     @property
     def last_leader_time_ms(self) -> int:
-        """Time of the last entry; 0 if unknown."""
+        """The log time of the last entry, or 0 if it is unknown."""
         return self._node.log.last_leader_time_ms
 
     @property
     def conf(self) -> ConfState:
-        """The configuration in force: the last one in the log, committed or not."""
+        """The current configuration, which is the last one in the log, whether it is committed or not."""
         return self._node.confs.current
 
     @property
     def conf_settled(self) -> bool:
-        """Whether that configuration is committed and not joint, so that the next change may begin."""
+        """Whether the current configuration is committed and not joint, so that the next change may begin."""
         return self._node.conf_settled
 
     @property
     def progress(self) -> Mapping[int, Progress]:
-        """On a leader: every other member by replica id; empty on others. Read only."""
+        """On a leader, the progress of every other member by replica id. Empty on other nodes. Do not modify
+        it.
+        """
         return self._node.progress
 
     def last_index_of(self, term: int) -> int:
-        """The last index in the log whose term is ``term`` or lower; ``first_index - 1`` if there is none."""
+        """Return the last index whose term is at most ``term``, or ``first_index - 1`` if there is none."""
         log = self._node.log
         return log.find_conflict_by_term(log.last_index, term)
 
     def entries_in_memory(self, low: int, high: int) -> list[Entry] | None:
-        """Entries [low, high); None if some are not in memory."""
+        """Return the entries in [low, high), or None if some of them are not in memory."""
         return self._node.log.slice(low, high)
 
     def check_invariants(self) -> None:
-        """Assert the invariants that hold between two inputs (for tests).
+        """Assert the invariants that hold between any two inputs (for tests).
 
         Raises:
-            AssertionError: the first invariant that is violated.
+            AssertionError: An invariant is violated.
         """
         invariants.check_invariants(self._node)
 
 
 def _handle_install_snapshot(node: Node, message: InstallSnapshot) -> None:
-    node.heard_leader(message.sender)  # the host handles the snapshot's bytes: see restore
+    node.heard_leader(message.sender)  # The host handles the snapshot's data (see RawNode.restore).
 
 
 def _handle_install_snapshot_response(node: Node, message: InstallSnapshotResponse) -> None:

@@ -1,7 +1,8 @@
-"""Leadership transfer (thesis section 3.10): one follower catches up, and is then told to campaign at once.
+"""Leadership transfer (thesis section 3.10): a follower catches up, and is then told to campaign immediately.
 
-Proposals are refused meanwhile, or the follower might never catch up. If the transfer takes longer than an
-election timeout, the leader gives it up and continues, unless the follower may yet campaign.
+Proposals are rejected during the transfer, or the follower might never catch up. If the transfer takes longer
+than an election timeout, the leader aborts it and resumes, unless the follower may still be about to
+campaign.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from raftlog.raft.quorum import is_voter
 from raftlog.raft.types import TimeoutNow
 
 _TIMEOUTS_MAX: Final = 4
-"""No transfer takes more election timeouts than this."""
+"""The maximum duration of a leadership transfer, in election timeouts."""
 
 
 def begin(node: Node, to: int) -> None:
-    """Transfer leadership to ``to`` (on a leader)."""
+    """Start transferring leadership from this leader to replica ``to``."""
     if to == node.id:
         return
     if to not in node.progress or not is_voter(node.confs.current, to):
@@ -34,32 +35,36 @@ def begin(node: Node, to: int) -> None:
 
 
 def continue_transfer(node: Node, progress: Progress) -> None:
-    """If ``progress`` is that of the transfer's target, and it holds the whole log, tell it to campaign."""
+    """Send TimeoutNow to the follower of ``progress``, if it is the transfer's target and holds the whole
+    log.
+    """
     if progress.id == node.transfer_to and progress.match == node.log.last_index:
         node.messages.append(TimeoutNow(progress.id, node.id, node.term))
         node.transfer_told_ms = node.now_ms
 
 
 def abort_if_late(node: Node, heard_ms: Callable[[int], int], answered_ms: Callable[[int], int]) -> None:
-    """Give up a transfer that takes too long. (For the two times see
-    :func:`raftlog.raft.election.on_deadline`.)
+    """Abort a leadership transfer that is taking too long.
 
-    A busy target may read late that it is to campaign. Its term then deposes this leader, so this leader
-    appends nothing before: with a log that has become too short, the target would not be elected either.
+    A busy target may process TimeoutNow late. Its new term then deposes this leader. The leader must not
+    append anything before that happens: the target's log would be too short, so the target would not be
+    elected either. For ``heard_ms`` and ``answered_ms``, see :func:`raftlog.raft.election.on_deadline`.
     """
     late_ms = node.now_ms - node.transfer_until_ms
     if not node.transfer_to or late_ms < 0:
         return
     is_alive = heard_ms(node.transfer_to) > node.alive_since_ms
     may_campaign = is_alive and answered_ms(node.transfer_to) < node.transfer_told_ms
-    # Perhaps no message reaches the target, although its broker is heard.
+    # There is a hard limit, because messages may fail to reach the target even though its broker is heard
+    # from.
     if not may_campaign or late_ms >= (_TIMEOUTS_MAX - 1) * node.config.election_timeout_ms:
         node.transfer_to = 0
 
 
 def hand_over_to_best_follower(node: Node) -> None:
-    """This leader steps down: tell the follower with the longest log to campaign, so that nobody waits for a
-    timeout."""
+    """Tell the follower with the longest log to campaign, so that the group need not wait for an election
+    timeout after this leader steps down.
+    """
     since = node.now_ms - node.config.election_timeout_ms
     able = [
         progress

@@ -1,8 +1,8 @@
-"""The values that go in and out of the Raft core: entries, messages, durable state, configurations, Ready.
+"""The inputs and outputs of the Raft core: entries, messages, durable state, configurations and Ready.
 
-Everything here is immutable and free of I/O. The names are those of the Raft thesis and of etcd's
-implementation. A node id is a *replica id*: assigned by the metadata group and never reused in the cluster (0
-means "none"). So the ``to`` of a message is enough to find its group.
+Everything here is immutable and does no I/O. The names are those of the Raft thesis and of etcd's
+implementation. A node id is a *replica id*, which the metadata group assigns and never reuses in the cluster
+(0 means "none"). The ``to`` field of a message is therefore enough to find its group.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameHeader, encode
 ReplicaId = NewType("ReplicaId", int)
 NO_REPLICA: Final = ReplicaId(0)
 TERM_MAX: Final = 2**31 - 1
-"""Terms are Kafka's leader epochs, which are int32."""
+"""The highest possible term. Terms serve as Kafka's leader epochs, which are int32."""
 
 
 ENTRY_BYTES: Final = 288
-"""What an entry takes in memory besides the bytes of its frame: its objects, and its places in the lists of
-Raft's log and of storage."""
+"""The memory overhead of one entry beyond its encoded bytes: its Python objects, and its slots in the lists
+of the Raft log and of storage.
+"""
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
@@ -47,21 +48,26 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
         payload: Buffer,
         head: bytes = b"",
     ) -> Entry:
-        """Encode a new entry after one whose crc is ``prev_crc``. ``head``: the payload's first bytes, if
-        they are apart."""
+        """Encode a new entry that follows the entry whose CRC is ``prev_crc``.
+
+        ``head`` is an optional prefix of the payload, for callers that hold it in a separate buffer.
+        """
         frame = encode_frame(prev_crc, kind, term, index, leader_time_ms, payload, head)
         return cls(index, term, kind, leader_time_ms, prev_crc, int.from_bytes(frame[4:8], "big"), frame)
 
     @classmethod
     def parse(cls, buffer: Buffer, position: int = 0, *, check: bool = True) -> Entry:
-        """Parse the frame at ``position``; the entry keeps a view of it. CorruptFrame: the frame is
-        invalid."""
+        """Parse the encoded entry (frame) at ``position``. The entry keeps a view of the buffer.
+
+        Raises:
+            CorruptFrame: The frame is invalid.
+        """
         header = parse_frame(buffer, position, check=check)
         return cls.of(header, memoryview(buffer)[position : position + header.length])
 
     @classmethod
     def of(cls, header: FrameHeader, frame: Buffer) -> Entry:
-        """An entry from an already parsed header and the bytes of the whole frame."""
+        """Create an entry from an already parsed header and the bytes of the whole frame."""
         return cls(
             header.index, header.term, header.kind, header.leader_time_ms, header.prev_crc, header.crc, frame
         )
@@ -73,13 +79,16 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def size(self) -> int:
-        """Bytes of the whole frame."""
+        """The size of the whole encoded entry in bytes, including its header."""
         return len(self.frame)
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a replica must never forget. Term and vote are synced before any message that depends on them is
-    sent. ``commit`` is written with them, but never synced on its own."""
+    """The state that a replica must never lose.
+
+    The term and the vote are synced before any message that depends on them is sent. ``commit`` is written
+    with them, but never synced on its own.
+    """
 
     term: int = 0
     vote: int = 0
@@ -87,10 +96,12 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ConfState(msgspec.Struct, frozen=True, array_like=True):
-    """A configuration. ``outgoing`` is non-empty only in a joint configuration (thesis section 4.3), in
-    which every decision needs a majority of ``voters`` and one of ``outgoing``. Learners receive the log
-    and have no vote. ``learners_next`` are voters of ``outgoing`` that become learners at the end of the
-    joint phase."""
+    """The membership of a Raft group.
+
+    ``outgoing`` is non-empty only in a joint configuration (thesis section 4.3), in which every decision
+    needs a majority of ``voters`` and a majority of ``outgoing``. Learners receive the log but do not vote.
+    ``learners_next`` are voters in ``outgoing`` that become learners at the end of the joint phase.
+    """
 
     voters: tuple[int, ...] = ()
     learners: tuple[int, ...] = ()
@@ -98,7 +109,9 @@ class ConfState(msgspec.Struct, frozen=True, array_like=True):
     learners_next: tuple[int, ...] = ()
     auto_leave: bool = False
     version: int = 0
-    """Version of the host's plan that this configuration follows. It never decreases along the log."""
+    """The version of the host's replica assignment that this configuration implements. The version never
+    decreases along the log.
+    """
 
     @property
     def is_joint(self) -> bool:
@@ -116,7 +129,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     index: int
     term: int
     crc: int
-    """crc of the frame at ``index``, which is the ``prev_crc`` of the next frame."""
+    """The CRC of the entry at ``index``, which is the ``prev_crc`` of the next entry."""
     conf: ConfState
     data: bytes = b""
 
@@ -130,12 +143,14 @@ class Role(Enum):
 
 
 LEADER: Final = Role.LEADER
-"""For code that runs with every batch: looking up an enum member takes longer than comparing it."""
+"""An alias for hot paths, because looking up an enum member takes longer than comparing it."""
 
 
 class SoftState(msgspec.Struct, frozen=True, gc=False):
-    """The leader as far as this replica knows. Not durable. ``RawNode.serving`` says whether a leader may
-    serve."""
+    """This replica's role and term, and the leader as far as it knows. This state is not durable.
+
+    ``RawNode.serving`` says whether a leader may serve requests.
+    """
 
     role: Role
     term: int
@@ -152,9 +167,11 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=F
 
 
 class VoteRequest(_Message, frozen=True, tag=1):
-    """RequestVote (Raft figure 2); with ``pre``, PreVote (thesis section 9.6): ``term`` is then the term in
-    which the sender *would* campaign. ``transfer``: the request follows a TimeoutNow, so receivers ignore
-    their leases."""
+    """RequestVote (Raft figure 2), or PreVote (thesis section 9.6) if ``pre`` is set.
+
+    In a PreVote, ``term`` is the term in which the sender *would* campaign. ``transfer`` means that the
+    request follows a TimeoutNow, so receivers ignore their leases.
+    """
 
     last_index: int
     last_term: int
@@ -163,8 +180,12 @@ class VoteRequest(_Message, frozen=True, tag=1):
 
 
 class VoteResponse(_Message, frozen=True, tag=2):
-    """``consents``: the vote is not granted, because the sender is in doubt (see ``raftlog.raft.amnesia``),
-    but may count together with others."""
+    """The response to a VoteRequest.
+
+    ``consents`` means that the sender supports the candidate but cannot grant a full vote, because it is in
+    doubt about its own log. A consent counts only together with enough other votes (see
+    ``raftlog.raft.amnesia``).
+    """
 
     granted: bool
     pre: bool = False
@@ -172,8 +193,11 @@ class VoteResponse(_Message, frozen=True, tag=2):
 
 
 class AppendRequest(_Message, frozen=True, tag=3):
-    """AppendEntries. ``prev_crc`` is the crc of the frame at ``prev_index``, which is checked in addition to
-    Raft's check of the term. The entries are one contiguous range of frames after the message's header."""
+    """AppendEntries (Raft figure 2).
+
+    ``prev_crc`` is the CRC of the entry at ``prev_index``, which is checked in addition to Raft's check of
+    the term. On the wire, the encoded entries follow the message's header as one contiguous range.
+    """
 
     prev_index: int
     prev_term: int
@@ -183,9 +207,12 @@ class AppendRequest(_Message, frozen=True, tag=3):
 
 
 class AppendResponse(_Message, frozen=True, tag=4):
-    """``index`` is the last index up to which the sender's log is durable and agrees with the leader's. If
-    ``rejected``, it is the rejected ``prev_index``, and (hint_index, hint_term) is the sender's best guess
-    where the logs agree."""
+    """The response to an AppendRequest.
+
+    ``index`` is the last index up to which the sender's log is durable and matches the leader's. If
+    ``rejected`` is set, ``index`` is the rejected ``prev_index``, and (hint_index, hint_term) is the sender's
+    best guess at where the logs match.
+    """
 
     index: int
     rejected: bool = False
@@ -194,9 +221,11 @@ class AppendResponse(_Message, frozen=True, tag=4):
 
 
 class Heartbeat(_Message, frozen=True, tag=5):
-    """The response repeats ``context`` (a ReadIndex round). ``quiet``: this is the leader's last heartbeat
-    before it becomes quiet. A follower whose log ends exactly at ``commit`` becomes quiet too and does not
-    answer."""
+    """A leader's heartbeat. The response echoes ``context``, which is the number of a ReadIndex round.
+
+    ``quiet`` marks the leader's final heartbeat before it quiesces. A follower whose log ends exactly at
+    ``commit`` then quiesces too, and does not respond.
+    """
 
     commit: int
     context: int = 0
@@ -204,7 +233,11 @@ class Heartbeat(_Message, frozen=True, tag=5):
 
 
 class HeartbeatResponse(_Message, frozen=True, tag=6):
-    """``amnesiac``: the sender waits for the commit index in an AppendRequest."""
+    """The response to a Heartbeat.
+
+    ``amnesiac`` means that the sender may have lost entries, and needs the commit index in an AppendRequest
+    before it may vote again.
+    """
 
     context: int = 0
     last_index: int = 0
@@ -212,7 +245,7 @@ class HeartbeatResponse(_Message, frozen=True, tag=6):
 
 
 class InstallSnapshot(_Message, frozen=True, tag=7):
-    """One chunk of a snapshot: bytes [position, position + len(data)) of ``total``."""
+    """One chunk of a snapshot: the bytes [position, position + len(data)) out of ``total`` bytes."""
 
     snapshot: Snapshot
     position: int = 0
@@ -257,10 +290,10 @@ Message: TypeAlias = (
 
 
 class Append(msgspec.Struct, frozen=True, gc=False):
-    """What storage must make durable, in order. The log is truncated at ``entries[0].index`` first.
+    """A write that storage must make durable, in order. The log is first truncated at ``entries[0].index``.
 
-    The host calls ``RawNode.on_durable(sequence)`` once it is durable. Sequences grow by one for each Append
-    of a node, and a call for N covers all up to N.
+    The host calls ``RawNode.on_durable(sequence)`` once the write is durable. A node's sequence numbers
+    increase by one with each Append, and a call for N covers all Appends up to N.
     """
 
     sequence: int
@@ -269,8 +302,11 @@ class Append(msgspec.Struct, frozen=True, gc=False):
 
 
 class LoadRequest(msgspec.Struct, frozen=True, gc=False):
-    """Follower ``to`` needs entries that are no longer in memory, from ``index`` on and at most ``bytes_max``
-    bytes. The host answers with ``RawNode.on_loaded(to, entries)`` or ``on_load_failed(to)``."""
+    """Asks the host to load entries that follower ``to`` needs and that are no longer in memory.
+
+    The entries start at ``index`` and take at most ``bytes_max`` bytes. The host responds with
+    ``RawNode.on_loaded(to, entries)`` or ``on_load_failed(to)``.
+    """
 
     to: int
     index: int
@@ -278,18 +314,23 @@ class LoadRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class Ready(msgspec.Struct, frozen=True, gc=False):
-    """What the host must do now, in this order: give ``append`` to storage; send ``messages``, without
-    waiting for storage, because the core itself holds back messages that must wait; apply ``committed``."""
+    """The work that the host must do now.
+
+    The host does it in this order: hand ``append`` to storage, send ``messages``, and apply ``committed``. It
+    need not wait for storage before sending, because the core itself holds back the messages that must wait.
+    """
 
     append: Append | None = None
     messages: tuple[Message, ...] = ()
     committed: tuple[Entry, ...] = ()
     soft_state: SoftState | None = None
-    """Set only when it changed."""
+    """The new role, term and leader, or None if they have not changed."""
     loads: tuple[LoadRequest, ...] = ()
     reads: tuple[tuple[int, int], ...] = ()
-    """(context, index) of ReadIndex requests that may be answered once ``index`` is applied."""
+    """The (context, index) of each ReadIndex request that may be answered once ``index`` is applied."""
     snapshots: tuple[int, ...] = ()
-    """Followers that need entries which the log no longer has. The host sends each a snapshot at or above
-    ``first_index - 1``, and then calls ``RawNode.on_snapshot_sent(to, index)`` or ``on_snapshot_failed(to)``.
-    If a follower is named again, because its connection was lost, the transfer starts again."""
+    """The followers that need entries which the log no longer has. The host sends each of them a snapshot at
+    or above ``first_index - 1``, and then calls ``RawNode.on_snapshot_sent(to, index)`` or
+    ``on_snapshot_failed(to)``. If a follower is listed again because its connection was lost, the transfer
+    restarts.
+    """
