@@ -1,21 +1,26 @@
-"""Ray Data: topics as exactly-once sources and sinks of pipelines, and streams of micro-batches.
+"""Ray Data integration: topics as exactly-once sources and sinks of pipelines, and as streams of
+micro-batches.
 
-A Dataset reads fixed ranges of offsets, so a task that Ray runs again, or a Dataset that is executed twice,
-reads the same records. ``spans.py`` resolves the offsets once, on the driver, and splits them into read
-tasks, also within a partition. ``reading.py`` is what a read task does, and ``source.py`` has the interface
-for Ray Data.
+A Dataset reads fixed offset ranges, called *spans*. A task that Ray retries, or a Dataset that is executed
+twice, therefore reads the same records. ``spans.py`` resolves the offsets once, on the driver, and splits
+them into read tasks, even within one partition. ``reading.py`` implements a read task, and ``source.py``
+implements Ray Data's interface.
 
-A Dataset is written in one transaction of the driver (``sink.py``). The tasks only encode record batches
-(``encoding.py``) and return them through Ray's object store. Ray uses the result of one attempt of each task,
-so nothing that a task does twice is visible in a topic. When all batches are there, the driver sends them,
-together with the group's offsets up to which they were read.
+A Dataset is written in a single transaction on the driver (``sink.py``). The tasks only encode record batches
+(``encoding.py``) and return them through Ray's object store. Ray uses the result of only one attempt of each
+task, so a retried task causes no duplicates in the topic. Once all batches are ready, the driver sends them,
+together with the group's offsets up to which the input was read.
 
-``streaming.py`` combines both into an unbounded iterator of micro-batches. ``groups.py`` finds the groups'
-committed offsets.
+``streaming.py`` combines reading and writing into an unbounded iterator of micro-batches. ``groups.py`` looks
+up the committed offsets of consumer groups.
 
-With a schema, ``value_types.py`` finds out what the values are, ``typed.py`` makes columns of them, and
-``naming.py`` says what these are called. ``lineage.py`` tells a writer how its rows were read, with the
-help of ``read_note.py``.
+When a schema is used, ``value_types.py`` determines the type of the values, ``typed.py`` converts them to
+columns, and ``naming.py`` names the columns. ``lineage.py`` and ``read_note.py`` let a writer find out how
+its rows were read.
 
-Begin with ``source.py``, then read ``sink.py``.
+Records can also be read directly from the archive (``archive_spans.py``, ``archived.py``). There, a *volume*
+is an immutable file with older records of one partition, a *tail* is an archived log segment with newer
+records, and a *cut* is a snapshot of the whole cluster. A *frame* is the encoded form of one log entry.
+
+Start reading with ``source.py``, and then ``sink.py``.
 """

@@ -1,5 +1,8 @@
-"""What a Dataset reads from an archive, as the driver decides it: everything where no cluster runs, or what a
-running one has there."""
+"""Plans, on the driver, which parts of a Dataset are read from the archive.
+
+Without a running cluster, everything is read from the archive. With one, the records that are already
+archived are read from there, which takes load off the brokers.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +40,11 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftlog.data")
 
 _AT_ONCE: Final = 16
-"""Partitions of which the driver looks at the volumes at a time."""
+"""The number of partitions whose volume files the driver reads concurrently."""
 _READ_AT_ONCE: Final = 64
-"""Partitions of which the driver reads what the newest cut has."""
+"""The maximum number of partitions that the driver loads concurrently from the newest archive cut (cluster
+snapshot).
+"""
 _BYTES_AT_ONCE: Final = 64 << 20
 
 
@@ -54,15 +59,15 @@ async def find_archived(
     end: Where,
     isolation: str = "read_committed",
 ) -> list[Span]:
-    """One span for each partition of the topics, with estimates of its size.
+    """Return the offset ranges to read from an archive for all partitions of the topics, with size estimates.
 
     Args:
-        archive: its URL.
-        cluster: name of the cluster that has written it.
-        topics, start, end, isolation: see :func:`~raftlog.data.spans.find_spans`.
+        archive: The URL of the archive.
+        cluster: The name of the cluster that wrote the archive.
+        topics, start, end, isolation: See :func:`~raftlog.data.spans.find_spans`.
 
     Raises:
-        DataNotFound: the archive has nothing of that cluster, or nothing complete.
+        DataNotFound: The archive has no complete data for that cluster.
         UnknownTopic, OffsetOutOfRange, ConfigError, IncompatibleVersion.
         ArchiveUnavailable, ArchiveRefused, DamagedData.
     """
@@ -117,7 +122,9 @@ async def find_archived(
 
 
 def _portions(sizes: Sequence[int]) -> Iterator[list[int]]:
-    """The numbers of partitions of these sizes, as many at a time as may be in memory together."""
+    """Group partition indexes into batches that are small enough to load into memory together, given their
+    sizes.
+    """
     some: list[int] = []
     size = 0
     for index, each in enumerate(sizes):
@@ -130,10 +137,10 @@ def _portions(sizes: Sequence[int]) -> Iterator[list[int]]:
 
 
 def _check_kept(span: Span) -> None:
-    """Check that no records of a span were lost before they came to the archive.
+    """Check that none of the span's records were lost before they were archived.
 
     Raises:
-        CorruptBatch: some were.
+        CorruptBatch: Some records were lost.
     """
     for volume in span.volumes:
         if volume.is_lost:
@@ -149,7 +156,9 @@ def _check_kept(span: Span) -> None:
 
 
 async def _read_from(bucket: Bucket, partition: ArchivedPartition, offset: int) -> Buffer:
-    """Frames from the batch on that contains the offset, or is the next one after it."""
+    """Read a run of archived log frames that includes the batch at ``offset``, or else the next batch after
+    it.
+    """
     for volume in partition.volumes:
         if volume.end_offset > offset:
             opened = await ArchivedVolume.open(bucket, partition.topic_id, partition.index, volume)
@@ -190,11 +199,15 @@ class _Finder:
         self._limit = asyncio.Semaphore(_AT_ONCE)
 
     async def find_each(self, views: Sequence[ArchivedPartition], timestamp_ms: int) -> list[int]:
-        """Where these partitions begin or end."""
+        """Return each partition's start offset if ``timestamp_ms`` is OFFSET_EARLIEST, and otherwise its end
+        offset.
+        """
         return [view.start if timestamp_ms == OFFSET_EARLIEST else view.end for view in views]
 
     async def since_each(self, views: Sequence[ArchivedPartition], timestamp_ms: int) -> list[int]:
-        """The offset of the first record of that time or later in each; the end if there is none."""
+        """Return each partition's first offset at or after the timestamp, or its end offset if there is
+        none.
+        """
         return await asyncio.gather(*(self._since(view, timestamp_ms) for view in views))
 
     async def _since(self, view: ArchivedPartition, timestamp_ms: int) -> int:
@@ -219,13 +232,16 @@ class _Finder:
 
 
 async def spare_brokers(cluster: ClusterClient, spans: Sequence[Span]) -> list[Span]:
-    """The same spans, with what the cluster's archive has of them."""
+    """Return the spans with their archived volume files attached, so that tasks can read those instead of
+    brokers.
+    """
     found = list(spans)
     first = next((number for number, span in enumerate(found) if span.start < span.end), None)
     if first is None:
         return found
     found[first] = await _with_volumes(cluster, found[first])
-    if found[first].archive:  # otherwise the others have none either
+    # If the first span has no archive, the cluster has none, so the other spans need no lookup.
+    if found[first].archive:
         others = [number for number, span in enumerate(found) if span.start < span.end and number != first]
         more = await asyncio.gather(*(_with_volumes(cluster, found[number]) for number in others))
         for number, span in zip(others, more, strict=True):
@@ -246,6 +262,8 @@ async def _with_volumes(cluster: ClusterClient, span: Span) -> Span:
                 break
             volumes += answer.volumes
             start = volumes[-1].end_offset
-    except RaftlogError as error:  # brokers of earlier releases do not know it, and any broker has everything
+    # Brokers of older releases do not support this request. Falling back is safe, because brokers can serve
+    # every record.
+    except RaftlogError as error:
         logger.debug("%s[%d] is read from brokers: %s", span.topic, span.partition, error)
     return replace(span, archive=archive, volumes=tuple(volumes))

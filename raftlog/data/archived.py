@@ -1,6 +1,6 @@
-"""Reads records from an archive: the part of a read task that needs no broker.
+"""Reads records directly from the archive. This is the part of a read task that needs no broker.
 
-Several requests are under way at a time, because each takes tens of milliseconds, however much it gets.
+Several requests are in flight at once, because each takes tens of milliseconds regardless of its size.
 """
 
 from __future__ import annotations
@@ -43,28 +43,32 @@ logger = logging.getLogger("raftlog.data")
 
 PART_BYTES: Final = 4 << 20
 AHEAD: Final = 4
-"""So many requests are under way while the frames of one are decoded."""
+"""The number of archive requests that stay in flight while an earlier response is decoded."""
 PATIENCE_S: Final = 60.0
-"""For a store that does not answer, where nobody else has the records."""
+"""How long to retry an unresponsive object store when there are no brokers to fall back on."""
 PAUSE_S: Final = 60.0
-"""How long a process asks brokers for everything after an archive has failed."""
+"""How long a process reads only from brokers after a read from the archive has failed."""
 _BACKOFF: Final = Backoff(1.0, 2.0, 10.0)
 
 _avoided: dict[str, float] = {}
-"""URL of an archive that this process cannot read -> when to try again."""
+"""Maps the URL of each archive that this process failed to read to the monotonic time at which to try it
+again.
+"""
 
 
 class Frames(NamedTuple):
-    """Log frames of a volume."""
+    """Encoded log entries (frames) that were read from an archived volume file."""
 
     data: Buffer
     end_offset: int
-    """Record offset after the last one that they cover."""
+    """The offset after the last record that these frames cover."""
 
 
 def read_archived(span: Span) -> Iterator[Frames]:
-    """The frames of a span that a running cluster has in its archive, as far as this process can get them.
-    The rest is to be fetched from brokers."""
+    """Yield as many of a span's log frames from the archive as this process can read.
+
+    Archive errors end the iteration early, and the caller fetches the remaining records from the brokers.
+    """
     if monotonic() < _avoided.get(span.archive, 0.0):
         return
     try:
@@ -77,13 +81,13 @@ def read_archived(span: Span) -> Iterator[Frames]:
 
 
 def read_without_brokers(span: Span, isolation: str) -> Iterator[Frames]:
-    """The frames of a span that are all in an archive.
+    """Yield a span's log frames from the archived volume files, when no cluster is available as a fallback.
 
     Args:
-        isolation: as :func:`~raftlog.data.archive_spans.find_archived` had it.
+        isolation: The isolation level that was passed to :func:`~raftlog.data.archive_spans.find_archived`.
 
     Raises:
-        OffsetOutOfRange, UnknownTopic: the cluster has removed the records meanwhile.
+        OffsetOutOfRange, UnknownTopic: The cluster has removed the records in the meantime.
         ArchiveUnavailable, ArchiveRefused, ConfigError, DamagedData.
     """
     offset = span.start
@@ -92,7 +96,9 @@ def read_without_brokers(span: Span, isolation: str) -> Iterator[Frames]:
             for frames in _read_volumes(replace(span, start=offset), PATIENCE_S):
                 yield frames
                 offset = frames.end_offset
-        except FileNotFoundError as error:  # a newer cut may name another volume with these records
+        # The volume file was removed. A newer archive cut (cluster snapshot) may have these records in
+        # another one.
+        except FileNotFoundError as error:
             found = io_thread().call(_look_again(replace(span, start=offset), isolation))
             renewed = replace(span, volumes=found.volumes).between(offset, span.end)
             if renewed.volumes == span.between(offset, span.end).volumes:
@@ -101,19 +107,20 @@ def read_without_brokers(span: Span, isolation: str) -> Iterator[Frames]:
 
 
 class NewestFrames(NamedTuple):
-    """Log frames that are not in volumes."""
+    """Encoded log entries (frames) from the archive that are too recent to be in a volume file."""
 
     data: Buffer
     aborted: list[Aborted]
     start: int
-    """The records before this offset do not count."""
+    """The first offset to use. Earlier records in ``data`` are skipped."""
 
 
 def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
-    """Log frames with the records of a span that no volume has yet.
+    """Yield the log frames for the part of a span that is only in archived log segments (tails), not yet in
+    volumes.
 
     Raises:
-        As :func:`read_without_brokers`.
+        The same errors as :func:`read_without_brokers`.
     """
     bucket, newest = bucket_at(span.archive), span.newest
     assert newest is not None, "else volumes have everything"
@@ -124,7 +131,8 @@ def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
 
     try:
         chunks = list(_ahead(read(place) for place in newest.places))
-    except FileNotFoundError as error:  # newer cuts do without this tail
+    # The archived log segment (tail) was removed, because newer cluster snapshots no longer need it.
+    except FileNotFoundError as error:
         found = io_thread().call(_look_again(span, isolation))
         if found.newest == newest:
             raise DamagedData(f"{error} is missing", path=str(error), position=0) from error
@@ -139,10 +147,10 @@ def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
 
 
 async def _look_again(span: Span, isolation: str) -> ArchivedPartition:
-    """What the newest cut has of the partition.
+    """Look up the span's partition again, in the newest archive cut (cluster snapshot).
 
     Raises:
-        OffsetOutOfRange, UnknownTopic: it does not have all of the span any more.
+        OffsetOutOfRange, UnknownTopic: The archive no longer has the whole span.
         ArchiveUnavailable, ArchiveRefused, DamagedData.
     """
     topics = await ArchivedTopics.read(bucket_at(span.archive))
@@ -163,13 +171,13 @@ async def _look_again(span: Span, isolation: str) -> ArchivedPartition:
 
 
 def _read_volumes(span: Span, patience_s: float) -> Iterator[Frames]:
-    """The frames of a span's volumes, in order.
+    """Yield the log frames from a span's archived volume files, in order.
 
     Args:
-        patience_s: for a store that does not answer.
+        patience_s: How long to retry if the object store does not respond.
 
     Raises:
-        FileNotFoundError: a volume was removed.
+        FileNotFoundError: A volume file was removed.
         ArchiveUnavailable, ArchiveRefused, ConfigError, DamagedData.
     """
     bucket, random = bucket_at(span.archive), Random()
@@ -203,7 +211,9 @@ def _read_volumes(span: Span, patience_s: float) -> Iterator[Frames]:
 
 
 def _ahead(works: Iterable[Coroutine[Any, Any, T]]) -> Iterator[T]:
-    """The results of these coroutines, in order. Some run while one is used."""
+    """Yield the results of the coroutines in order, running the next few on the I/O thread in the
+    meantime.
+    """
     loop = io_thread().loop
     pending: deque[Future[T]] = deque()
     try:
@@ -225,10 +235,10 @@ def _first(pending: deque[Future[T]]) -> T:
 
 
 def bucket_at(url: str) -> Bucket:
-    """The folder at ``url``. The tasks of a process share its connections.
+    """Return the bucket for ``url``. It is cached per process, so that tasks share its connections.
 
     Raises:
-        ConfigError: a package is missing.
+        ConfigError: A package that this kind of store needs is not installed.
     """
     return _bucket_of(os.getpid(), url)
 

@@ -1,7 +1,7 @@
-"""Encodes the rows of a Dataset into record batches: the part of a write that tasks do.
+"""Encodes the rows of a Dataset into record batches. This is the part of a write that runs in Ray tasks.
 
-The batches have no producer id yet, and no partition if their records have neither a key nor a partition. The
-sender adds both.
+The batches have no producer id yet. They also have no partition if their records have neither a key nor an
+explicit partition. The sender adds both.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ if TYPE_CHECKING:
 
 ANY_PARTITION: Final = -1
 BATCH_BYTES: Final = 1024 * 1024
-"""Uncompressed size of a batch. It is larger than a producer's, because latency does not matter here."""
+"""The uncompressed size of a batch. It is larger than in a normal producer, because latency does not matter
+here.
+"""
 SCHEMA: Final = pa.schema(
     [
         pa.field("partition", pa.int32(), nullable=False),
@@ -45,34 +47,40 @@ class Batch(NamedTuple):
     """An encoded record batch."""
 
     partition: int
-    """ANY_PARTITION if the sender chooses it."""
+    """The target partition, or ANY_PARTITION if the sender chooses one."""
     records: int
     encoded: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The columns of which records are made, and the topic to which they are written."""
+    """Describes how a Dataset's columns become records, and which topic the records are written to."""
 
     topic: str
     partitions: int
     bytes_max: int
     """Maximum size of a compressed batch."""
     value: str | None
-    """None: ``schema`` says which columns they are."""
+    """The name of the column that holds the values, or None if ``schema`` builds the values from several
+    columns.
+    """
     key: str | None
     partition: str | None
     compression: str = "lz4"
     headers: str | None = None
     timestamp: str | None = None
     null_is_no_time: bool = False
-    """A null in the column of timestamps is a record without one, and not the present time."""
+    """If true, a null in the timestamp column gives a record without a timestamp, instead of the current
+    time.
+    """
     schema: ValueSchema | None = None
-    """What the values are. None with ``value=None``: objects of JSON with all other columns."""
+    """The schema of the values. If this and ``value`` are both None, each value is a JSON object of all other
+    columns.
+    """
     keys: Keys | Literal["json"] | None = None
-    """What the keys are. None: bytes or text."""
+    """The schema of the keys, "json" for JSON objects, or None if the key column holds bytes or strings."""
     origin: Origin | None = None
-    """What the rows were when they were read."""
+    """Describes how the rows were read, so that their original column names and types can be restored."""
 
 
 def encode_table(table: pa.Table, layout: Layout) -> pa.Table:
@@ -85,12 +93,12 @@ def encode_table(table: pa.Table, layout: Layout) -> pa.Table:
 
 
 def encode(table: pa.Table, layout: Layout) -> Iterator[Batch]:
-    """Encode all rows of a table into batches, in order within each partition.
+    """Encode all rows of a table into batches, preserving their order within each partition.
 
     Raises:
-        ConfigError: the table lacks a column.
-        InvalidRecord: a column has values of a wrong type.
-        RecordTooLarge, UnknownPartition: a row cannot be written.
+        ConfigError: The table lacks a column.
+        InvalidRecord: A column has values of the wrong type.
+        RecordTooLarge, UnknownPartition: A row cannot be written.
     """
     rows = _rows(table, layout)
     longest = rows.longest
@@ -106,13 +114,13 @@ def encode(table: pa.Table, layout: Layout) -> Iterator[Batch]:
 
 
 def _rows(table: pa.Table, layout: Layout) -> ArrowRows:
-    """The columns of which records are made."""
+    """Extract the values, keys, timestamps and headers of the records from the table's columns."""
     values = _values(table, layout) if layout.value is None else _bytes(table, layout.value, "value")
     keys = None if layout.key is None else _keys(table, layout, layout.key)
     now_ms = time_ns() // 1_000_000
     timestamps: int | Integers = now_ms
     if layout.timestamp is not None:
-        # Drivers of earlier releases send layouts without it.
+        # Drivers of older releases send layouts without ``null_is_no_time``.
         null_ms = NO_TIMESTAMP if getattr(layout, "null_is_no_time", False) else now_ms
         timestamps = timestamps_of(_column(table, layout.timestamp, "timestamp"), layout.timestamp, null_ms)
     headers = None
@@ -122,9 +130,10 @@ def _rows(table: pa.Table, layout: Layout) -> ArrowRows:
 
 
 def _values(table: pa.Table, layout: Layout) -> pa.LargeBinaryArray:
-    """The values that a schema makes of the columns."""
+    """Encode the table's columns as record values, using the layout's schema."""
     others = [layout.key, layout.partition, layout.headers, layout.timestamp]
-    origin: Origin | None = getattr(layout, "origin", None)  # drivers of earlier releases send none
+    # Drivers of older releases send layouts without ``origin``.
+    origin: Origin | None = getattr(layout, "origin", None)
     if origin is None or origin.naming is None:
         return values_of(table, layout.schema, others)
     others += [column for column, name in origin.naming.record.items() if column != name]
@@ -135,7 +144,7 @@ def _values(table: pa.Table, layout: Layout) -> pa.LargeBinaryArray:
 
 
 def _keys(table: pa.Table, layout: Layout, name: str) -> pa.LargeBinaryArray:
-    keys = getattr(layout, "keys", None)  # drivers of earlier releases send none
+    keys = getattr(layout, "keys", None)  # Drivers of older releases send layouts without ``keys``.
     if keys is None:
         return _bytes(table, name, "key")
     _column(table, name, "key")
@@ -170,7 +179,7 @@ def _by_partition(table: pa.Table, layout: Layout, rows: ArrowRows) -> Iterator[
 
 
 def _chosen(table: pa.Table, layout: Layout, name: str) -> Integers:
-    """The partition of each row, from a column."""
+    """Return each row's partition number from the column ``name``, after validating it."""
     column = _column(table, name, "partition")
     if not pa.types.is_integer(column.type):
         raise InvalidRecord(f"column {name!r} has type {column.type}, but partitions are integers")

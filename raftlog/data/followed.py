@@ -1,11 +1,14 @@
-"""What a group knows of the tables that it follows.
+"""Tracks, in a consumer group's offset metadata, the tables that the group's pipeline writes to.
 
-Each table says itself how far it is. But one that has no offsets, because it was made anew, does not say
-where it has to begin, and a stream knows no tables. So the metadata of the group's offsets name them::
+Each table stores its own offsets, and the group merely *follows* them. However, a table that was recreated
+has no offsets and so cannot say where it must start, and a stream does not know which tables its batches go
+to. The metadata of the group's offsets therefore lists the tables, each as ``digest of its name=first
+offset-last known position``::
 
-    tables:5f1c09aa77b2=0-120,c3d41e0b96f8=100-110       a digest of its name = where it began - where it was
+    tables:5f1c09aa77b2=0-120,c3d41e0b96f8=100-110
 
-Whoever else commits for the group leaves none of that, by which a reset is told from following.
+Any other commit for the group drops this metadata. That is how an offset reset is distinguished from a commit
+that follows a table.
 """
 
 from __future__ import annotations
@@ -24,13 +27,17 @@ if TYPE_CHECKING:
     from raftlog.data.spans import Offsets
 
 TABLES_MAX: Final = 64
-"""A group remembers the tables that it has followed last."""
+"""The maximum number of tables that a group's offset metadata lists. The most recently written ones are
+kept.
+"""
 _PREFIX: Final = "tables:"
 _TABLE: Final = re.compile(r"([0-9a-f]{12})=(\d+)-(\d+)")
 
 
 class Extent(NamedTuple):
-    """The offsets of a partition that a table has."""
+    """The range of a partition's offsets that a table contains: from ``origin`` up to, but excluding,
+    ``position``.
+    """
 
     origin: int
     position: int
@@ -38,30 +45,37 @@ class Extent(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Followed:
-    """A group in one partition."""
+    """A group's committed offset in one partition, together with the tables that are listed in its
+    metadata.
+    """
 
     offset: int
     tables: Mapping[str, Extent] = field(default_factory=dict)
-    """By :func:`digest_of` their names; the last one was written last."""
+    """The offset range in each table, keyed by :func:`digest_of` the table's name. The most recently written
+    is last.
+    """
 
     def with_table(self, offset: int, table: str, extent: Extent) -> Followed:
-        """At another offset, and with news of a table."""
+        """Return a copy with a new committed offset, and with the range of ``table`` added or updated."""
         others = [each for each in self.tables.items() if each[0] != table]
         return Followed(offset, dict([*others, (table, extent)][-TABLES_MAX:]))
 
     def to_commit(self) -> tuple[int, str]:
-        """The offset and its metadata."""
+        """Return the offset and the metadata string to commit."""
         tables = ",".join(f"{name}={each.origin}-{each.position}" for name, each in self.tables.items())
         return self.offset, tables and _PREFIX + tables
 
 
 def digest_of(table: str) -> str:
-    """What a group calls a table."""
+    """Return the short hash that identifies a table in a group's offset metadata."""
     return hashlib.sha256(table.encode(errors="surrogatepass")).hexdigest()[:12]
 
 
 def followed_by(log: Log, group: str, places: Sequence[Any]) -> dict[Any, Followed]:
-    """A group in those of the partitions where it has committed. Raises as :func:`committed_rows`."""
+    """Return the group's offset and tables for each given partition in which it has committed.
+
+    Raises the same errors as :func:`committed_rows`.
+    """
     found = {}
     for name, row in committed_rows(log, group, places).items():
         tables = _TABLE.findall(row.metadata) if row.metadata.startswith(_PREFIX) else []
@@ -71,7 +85,9 @@ def followed_by(log: Log, group: str, places: Sequence[Any]) -> dict[Any, Follow
 
 
 def nearest_ahead(followed: Mapping[Any, Followed], starts: Mapping[Any, int]) -> dict[Any, int] | None:
-    """The positions of the table that is least ahead of these offsets; None: no table is ahead."""
+    """Return the offsets of the table that is ahead of ``starts`` by the least, or None if no table is
+    ahead.
+    """
     tables = {table for each in followed.values() for table in each.tables}
     found = []
     for table in sorted(tables):
@@ -86,28 +102,34 @@ _last_reads: Final[dict[str, tuple[str, dict[str, dict[Any, int]]]]] = {}
 
 
 def tables_of_read(group: str, read: str) -> dict[str, dict[Any, int]]:
-    """The tables to which this process has written a read of a group, and where each of them began. Whoever
-    writes adds to it. Only the last read of each group is remembered."""
+    """Return the start offsets of each table to which this process has written the read with id ``read``.
+
+    Writers add their table to the returned dict. Only the most recent read of each group is remembered.
+    """
     if group not in _last_reads or _last_reads[group][0] != read:
         _last_reads[group] = (read, {})
     return _last_reads[group][1]
 
 
 class OpenBatch:
-    """The batch of a stream, until the next one is asked for. More tables may get it until then.
+    """A stream's current batch, which can be written to further tables until the next batch is requested.
 
-    Writes find it by group and offsets, because rows that were materialized do not say where they come from.
+    Writes look it up by group and offsets, because a materialized Dataset no longer refers to its source.
     """
 
     def __init__(self, group: str, offsets: Offsets) -> None:
         self.group = group
         self.offsets = offsets
         self.reached: dict[str, Mapping[Any, int]] = {}
-        """Where each table goes on that was given the batch."""
+        """The offsets at which each table that received this batch continues, keyed by the digest of its
+        name.
+        """
         _open.add(self)
 
     def close(self) -> dict[Any, int]:
-        """Returns where the next batch begins: with the table that is furthest behind."""
+        """Close the batch, and return where the next one starts: at the offsets of the table that is furthest
+        behind.
+        """
         _open.discard(self)
         return {
             name: min((each.get(name, end) for each in self.reached.values()), default=end)
@@ -119,7 +141,7 @@ _open: Final[WeakSet[OpenBatch]] = WeakSet()
 
 
 def open_batches(group: str, offsets: Offsets) -> list[OpenBatch]:
-    """The batches of this process's streams that these offsets are of."""
+    """Return the open batches of this process's streams that belong to ``group`` and end at these offsets."""
     return [
         each
         for each in _open.copy()

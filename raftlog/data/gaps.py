@@ -1,8 +1,8 @@
-"""Leaves gaps out of what a Dataset reads (see ``raftlog/record/gap.py``).
+"""Excludes offset gaps from the ranges that a Dataset reads (see ``raftlog/record/gap.py``).
 
-Work is split by offsets, so a span may not have a gap of billions of them. Nobody lists the gaps of a
-partition, but all have the same size, and no partition has as many records. So behind the first record there
-is either none, or one offset that must be in the first of them::
+Work is split by offset, so a span must not contain a gap of billions of unused offsets. There is no list of a
+partition's gaps. However, all gaps have the same size, and no partition has that many records. If there is a
+gap after the first record, the probe offset below must therefore lie inside the first such gap::
 
     position          first        probe = first + GAP_OFFSETS - 1
        |················|------records------|······▲··········gap··········|------records------|
@@ -22,16 +22,22 @@ if TYPE_CHECKING:
     from raftlog.data.spans import Span
 
 ReadFrames: TypeAlias = Callable[[int], Awaitable[Buffer]]
-"""Returns some log frames from the batch on that contains an offset, or is the next one after it; none: there
-is no such batch."""
+"""A function that reads some log frames, starting with the batch that contains the given offset or else the
+next batch. It returns an empty buffer if there is no such batch.
+"""
 
 _PART_OFFSETS: Final = 1 << 31
-"""Whoever is in a gap, and less than that before its end, may as well read the rest of it."""
+"""Offset ranges shorter than this are not searched for gaps. A reader that is this close to the end of a gap
+can treat the rest of it as an ordinary range.
+"""
 
 
 async def between_gaps(span: Span, read: ReadFrames) -> list[Span]:
-    """The parts of a span that have records, at least one. They cover the same offsets, because each begins
-    at its ``position``."""
+    """Split a span at its offset gaps, and return the parts that contain records (always at least one part).
+
+    Together the parts still account for all offsets of the span, because each part's ``position`` covers the
+    gap before it.
+    """
     parts, position, end = [], span.start, span.end
     while end - position >= _PART_OFFSETS:
         first = await _next_record(read, position, end)
@@ -53,7 +59,9 @@ def _part(span: Span, position: int, first: int, end: int) -> Span:
 
 
 async def _next_record(read: ReadFrames, offset: int, end: int) -> int:
-    """The offset of the first record from ``offset`` on; ``end`` if there is none below that."""
+    """Return the offset of the first record at or after ``offset``, or ``end`` if there is none before
+    ``end``.
+    """
     while offset < end:
         before, frames = offset, memoryview(await read(offset))
         for frame, at in iter_frames(frames, check=False):

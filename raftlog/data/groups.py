@@ -1,8 +1,8 @@
-"""The committed offsets and the transactional ids of the groups that pipelines use.
+"""Looks up the committed offsets and the transactional ids of the consumer groups that pipelines use.
 
-A driver that dies after it has sent its offsets to the transaction and before it commits leaves a group whose
-committed offsets are unknown until that transaction ends. Sending offsets is the last step before the commit,
-so this normally lasts for milliseconds. If it lasts for seconds, whoever needs the offsets ends the
+If a driver dies after adding its offsets to a transaction but before committing, the group's committed
+offsets are unknown until that transaction ends. Adding the offsets is the last step before the commit, so
+this state normally lasts milliseconds. If it lasts for seconds, the caller that needs the offsets aborts the
 transaction, as the next write for the group would.
 """
 
@@ -36,17 +36,17 @@ _free_lock = threading.Lock()
 
 
 def committed_offsets(log: Log, group: str, places: Sequence[PartitionName]) -> dict[PartitionName, int]:
-    """The committed offsets of a group in these partitions, without those where it has committed nothing.
+    """Return a group's committed offsets for these partitions, omitting those in which it has not committed.
 
     Raises:
-        UnstableOffsets: an open transaction of another kind of producer has offsets of the group.
+        UnstableOffsets: An open transaction of a producer outside the pipeline holds offsets of the group.
         UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
     """
     return {place: row.offset for place, row in committed_rows(log, group, places).items()}
 
 
 def committed_rows(log: Log, group: str, places: Sequence[PartitionName]) -> dict[PartitionName, GroupOffset]:
-    """As :func:`committed_offsets`, with their metadata."""
+    """Return the same offsets as :func:`committed_offsets`, together with their metadata."""
     client = client_of(log)
     groups = GroupAdmin(client.cluster)
     try:
@@ -54,20 +54,24 @@ def committed_rows(log: Log, group: str, places: Sequence[PartitionName]) -> dic
     except UnstableOffsets as error:
         logger.warning("%s: its driver is considered dead, and the transaction is aborted", error.message)
     with log.producer(transactional_id=transactional_id(group)):
-        pass  # opening the id aborts the transaction
+        pass  # Opening the transactional id aborts its transaction.
     return client.io.call(groups.committed_rows(group, places, LOOKUP_TIMEOUT_S))
 
 
 def transactional_id(group: str) -> str:
-    """The transactional id with which all drivers write for a group, so that each fences its predecessor."""
+    """Return the transactional id that all drivers use for a group, so that each driver fences its
+    predecessor.
+    """
     name = f"write_topic:{group}"
     return name if len(name) <= _ID_LENGTH_MAX else hashlib.sha256(name.encode()).hexdigest()
 
 
 @contextlib.contextmanager
 def own_transactional_id() -> Iterator[str]:
-    """A transactional id that no other write uses at the same time. The next write of this process uses it
-    again, because coordinators keep every id for a week."""
+    """Lend out a transactional id that no other write is using.
+
+    Later writes in this process reuse the id, because coordinators keep every id for a week.
+    """
     with _free_lock:
         name = _free.pop() if _free else f"write_topic-{uuid.uuid4().hex}"
     try:
@@ -79,7 +83,7 @@ def own_transactional_id() -> Iterator[str]:
 
 def _after_fork_in_child() -> None:
     global _free_lock
-    _free_lock = threading.Lock()  # another thread may have held it
+    _free_lock = threading.Lock()  # Another thread may have held the lock during the fork.
     _free.clear()
 
 

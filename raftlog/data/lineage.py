@@ -1,4 +1,4 @@
-"""What the rows of a Dataset were when they were read, for whoever writes them."""
+"""Tells a writer how the rows of a Dataset were read, so that it can restore their names and types."""
 
 from __future__ import annotations
 
@@ -22,32 +22,37 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Origin:
-    """The reads of a Dataset. It knows nothing of one that is not made of typed reads."""
+    """Describes the reads that a Dataset comes from. All fields are empty unless every read had a schema."""
 
     schema: pa.Schema | None = None
-    """Of the rows that are read."""
+    """The Arrow schema of the rows as they were read."""
     naming: Naming | None = None
     is_direct: bool = False
-    """The Dataset has just these rows, and has yet to read them."""
+    """True if the Dataset is an untransformed read that has not been materialized."""
     through_numpy: bool = False
-    """A function is known to have got them as numpy's arrays."""
+    """True if a user function is known to receive the rows as NumPy arrays, which loses nulls and time
+    zones.
+    """
     shapes: Mapping[str, Shape] = field(default_factory=dict)
-    """What the values of a column were, if its type was inferred from them."""
+    """A summary of the JSON values seen in each column whose type was inferred."""
     needed: tuple[str, ...] = ()
-    """Columns of the record that the writer has asked for. They keep their names."""
+    """The record columns (such as ``_key``) that the writer needs. They are never renamed."""
     added: tuple[str, ...] = ()
-    """Those of them that the program has not asked for."""
+    """The columns in ``needed`` that were read only for the writer, and that the user's program did not
+    request.
+    """
     exact: frozenset[str] = frozenset()
-    """Columns of the table whose integers have to stay integers."""
+    """The table columns whose integers must not be widened to doubles."""
 
     def restore(self, rows: pa.Table, wanted: Mapping[str, pa.DataType] | None = None) -> pa.Table:
-        """The rows with what numpy has lost of them.
+        """Return the rows with the nulls, integer types and time zones that they lost in NumPy restored.
 
         Args:
-            wanted: the types that some columns are going to get. None: a schema says it for all.
+            wanted: The types to which some columns will be cast, or None if a schema determines the types of
+                all columns.
 
         Raises:
-            InvalidRecord: integers have lost digits.
+            InvalidRecord: Large integers have lost precision.
         """
         if not self.through_numpy or self.schema is None:
             return rows
@@ -57,7 +62,7 @@ class Origin:
         return rows
 
     def for_table(self, rows: pa.Table, table: pa.Schema) -> pa.Table:
-        """The rows as they go into a table with these columns."""
+        """Return the rows with the column names and types that they get in a table with the given schema."""
         if self.naming is None:
             return rows
         columns, present = rows.column_names, dict(zip(table.names, table.types, strict=True))
@@ -69,13 +74,17 @@ class Origin:
                 given = rows.column(number)
                 kind = with_room(name, given.type, self.shapes[column], present.get(name))
                 if kind != given.type:
-                    with suppress(pa.ArrowInvalid):  # a transformation has made large integers of them
+                    # The cast fails if a transformation has produced integers that are too large for a
+                    # double.
+                    with suppress(pa.ArrowInvalid):
                         rows = rows.set_column(number, name, given.cast(kind))
         return rows
 
 
 def origin_of(ds: ray.data.Dataset) -> Origin:
-    """What a Dataset reads when it runs, or has read before it was materialized."""
+    """Describe the reads of a Dataset: those that it will perform or, if it is materialized, those that it
+    performed.
+    """
     sources = sources_of(ds)
     reads = [None if each.typed is None else each.typed.described for each in sources]
     reads = reads or [note_of(ds).columns]
@@ -98,7 +107,7 @@ def origin_of(ds: ray.data.Dataset) -> Origin:
 
 
 def _operators(operator: Any) -> Iterator[Any]:
-    """Those of a logical plan. Ray has no public API for this."""
+    """Yield all operators of a logical plan. Ray has no public API for this."""
     yield operator
     for each in operator.input_dependencies:
         yield from _operators(each)

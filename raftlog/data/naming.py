@@ -1,11 +1,12 @@
-"""Which column has a field of the value, and which has something of the record.
+"""Names the columns of a typed read, which holds both fields of the value and attributes of the record.
 
-A field has its own name, and the record's columns begin with an underscore: ``timestamp`` is the event's, and
-``_timestamp`` the record's.
+With *underscore names*, a field keeps its own name and the record's columns start with an underscore:
+``timestamp`` is the event's field, and ``_timestamp`` is the record's timestamp.
 
-Reads without ``record_columns=`` have plain names instead: there ``timestamp`` is the record's, and the field
-is ``value_timestamp``. Their rows get the names of the rule on the way into a table, unless that has been
-filled with plain names. Such a table keeps them, however its rows are read.
+Reads without ``record_columns=`` use *plain names* instead: ``timestamp`` is the record's timestamp, and the
+field becomes ``value_timestamp``. Their rows are converted to underscore names when they are written to a
+table, unless that table already uses plain names. Such a table keeps its plain names, however the rows were
+read.
 """
 
 from __future__ import annotations
@@ -20,37 +21,38 @@ from raftlog.record.columns import SCHEMA
 ERROR: Final = "_error"
 VALUE: Final = "_value"
 RAW_KEY: Final = "_raw_key"
-"""The bytes of a typed key that does not fit."""
+"""The column that holds the raw bytes of a key that does not match its schema."""
 TOMBSTONE: Final = "tombstone"
 RECORD: Final = (*SCHEMA.names, TOMBSTONE)
-"""What there is of a record."""
+"""The attributes of a record that can be read as columns."""
 PREFIX: Final = "value_"
-"""Before the name of a field that the record's columns have."""
+"""The prefix for a value field whose name collides with one of the record's columns."""
 _RESERVED: Final = frozenset({*(f"_{name}" for name in RECORD), ERROR, RAW_KEY})
 _PLAIN: Final = frozenset(SCHEMA.names)
 
 
 @dataclass(frozen=True)
 class Naming:
-    """The columns of a read."""
+    """The column names of a typed read, and what each column holds."""
 
     record: Mapping[str, str]
-    """Column -> what it is of the record."""
+    """Maps a column name to the record attribute (key, offset, …) that the column holds."""
     fields: Mapping[str, str]
-    """Column -> the field that it has."""
+    """Maps a column name to the field of the value that the column holds."""
     is_plain: bool
 
     @classmethod
     def of(cls, fields: Sequence[str], plain: Sequence[str] | None, marked: Sequence[str]) -> Naming:
-        """Name the columns.
+        """Choose the column names for a read.
 
         Args:
-            fields: of the values.
-            plain: the record's columns with plain names. None: this read does not use such names.
-            marked: the record's columns with an underscore.
+            fields: The names of the fields in the values.
+            plain: The record attributes to expose under their own names, or None if this read uses only
+                underscore names.
+            marked: The record attributes to expose with a leading underscore.
 
         Raises:
-            ConfigError: two fields would be in the same column.
+            ConfigError: Two fields would get the same column name.
         """
         record = {name: name for name in plain or ()} | {f"_{name}": name for name in marked}
         taken = _RESERVED if plain is None else {*_PLAIN, *record, ERROR, VALUE, RAW_KEY}
@@ -66,22 +68,25 @@ class Naming:
 
     @property
     def displaced(self) -> list[str]:
-        """The fields that lack their own names because this read has plain ones."""
+        """The value fields that got a prefix because a record column without an underscore has the same
+        name.
+        """
         return [field for column, field in self.fields.items() if column != field and field in _PLAIN]
 
     def in_table(
         self, columns: Sequence[str], table: Collection[str], kept: Collection[str] = ()
     ) -> list[str]:
-        """The names that columns have in a table.
+        """Return the name that each of ``columns`` gets in a table.
 
         Args:
-            columns: of some rows, which may have been transformed since they were read.
-            table: its columns.
-            kept: columns whose names stay in any case.
+            columns: The column names of the rows, which may have been transformed since they were read.
+            table: The table's existing column names.
+            kept: The columns that must not be renamed.
         """
         record = {each: self.record[each] for each in columns if each in self.record and each not in kept}
         clashing = {each: self.fields[each] for each in columns if self.fields.get(each) in _PLAIN}
-        # Was the table filled with plain names? Then it has all of these.
+        # A table that was written with plain (non-underscore) record columns has all of the ``usual``
+        # columns.
         usual = {*record.values()} if self.is_plain else _PLAIN - {"value"}
         filled = {name for name in usual if f"_{name}" not in table} if usual <= {*table} else set()
         prefixed = {
@@ -107,21 +112,23 @@ class Naming:
         found = [names.get(each, each) for each in columns]
         return (
             found if len({*found}) == len(found) else list(columns)
-        )  # one of the program's own has the name
+        )  # Keep the original names if a new name would collide with a column that the user's program added.
 
 
 def column_for(field: str, fields: Collection[str], columns: Collection[str]) -> str:
-    """The column that has a field, among those of rows that were read with either kind of names."""
+    """Return the name of the column that holds ``field``: either the field's own name or
+    ``value_<field>``.
+    """
     prefixed = PREFIX + field
     is_taken = field in _PLAIN or field in _RESERVED
     return prefixed if is_taken and prefixed in columns and prefixed not in fields else field
 
 
 def check_record_columns(names: Sequence[str]) -> tuple[str, ...]:
-    """What these names mean of a record. They may have the underscore.
+    """Validate ``record_columns=``, and return the record attribute names without any leading underscore.
 
     Raises:
-        ConfigError: a record has no such thing.
+        ConfigError: A name is not an attribute of a record.
     """
     if isinstance(names, str) or any(str(name).removeprefix("_") not in RECORD for name in names):
         raise ConfigError(f"record_columns={names!r} must be a list of some of {', '.join(RECORD)}")

@@ -1,4 +1,4 @@
-"""Lets the reads of a Dataset suit the table to which it is written."""
+"""Adapts the reads of a Dataset to the table that the Dataset will be written to."""
 
 from __future__ import annotations
 
@@ -26,17 +26,20 @@ def prepare_for_table(
     record_columns: Sequence[str] = (),
     exact: Iterable[str] = (),
 ) -> Origin:
-    """Let a Dataset read for a table, before it runs. JSON without a schema gets the table's types: see
+    """Adapt a Dataset's reads to a target table, before the Dataset runs.
+
+    JSON that is read without a schema gets the table's types; see
     :meth:`~raftlog.data.typed.TypedValues.for_table`.
 
     Args:
-        table: its columns. None: it does not exist yet.
-        widens: whether it can change the type of a column.
-        record_columns: what the writer needs of each record. They come with an underscore.
-        exact: its columns whose integers have to stay integers.
+        table: The table's schema, or None if the table does not exist yet.
+        widens: Tells whether the table can change a column from one type to another.
+        record_columns: The record attributes that the writer needs. Their columns get a leading underscore.
+        exact: The table columns whose integers must not be widened to doubles.
 
     Raises:
-        As :func:`raftlog.write_topic`: dead letters for what only this table refuses cannot be written.
+        The same errors as :func:`raftlog.write_topic`, if the records that only this table rejects cannot be
+        dead-lettered.
     """
     needed = check_record_columns(record_columns)
     is_direct = not ds._logical_plan.dag.input_dependencies

@@ -1,5 +1,8 @@
-"""What a Dataset remembers of its read. Ray hands a Dataset's context on to all that are made of it, so this
-is known after ``materialize()`` too, when the plan has no source any more."""
+"""Attaches a description of the read to a Dataset's context.
+
+Ray passes the context on to all derived Datasets. The description is therefore still available after
+``materialize()``, when the plan no longer contains the source.
+"""
 
 from __future__ import annotations
 
@@ -20,29 +23,31 @@ _KEY: Final = "raftlog.read"
 
 @dataclass(frozen=True)
 class Columns:
-    """What a read with a schema returns."""
+    """Describes the columns that a read with a schema returns."""
 
     schema: pa.Schema
     naming: Naming
     shapes: Mapping[str, Shape]
-    """What the values of a column were, if its type was inferred from them."""
+    """A summary of the JSON values seen in each column whose type was inferred."""
 
 
 @dataclass(frozen=True)
 class ReadNote:
-    """One call of ``read_topic``, or one batch of a stream."""
+    """Describes one call of ``read_topic``, or one batch of a stream."""
 
     group: str | None = None
-    """At whose offsets it begins."""
+    """The consumer group at whose committed offsets the read starts, if any."""
     columns: Columns | None = None
     id: str = field(default_factory=lambda: uuid4().hex)
 
     def attach(self, ds: ray.data.Dataset) -> None:
-        """Let the Dataset of this read have it."""
+        """Store this note in the Dataset's context."""
         ds.context.set_config(_KEY, self)
 
 
 def note_of(ds: ray.data.Dataset) -> ReadNote:
-    """The note of a Dataset; of a union or join, that of its first part."""
+    """Return a Dataset's note, or an empty note if it has none. A union or join has the note of its first
+    input.
+    """
     note: ReadNote = ds.context.get_config(_KEY) or ReadNote()
     return note

@@ -1,4 +1,4 @@
-"""Reads a range of offsets of a partition into Arrow tables: what a read task does.
+"""Implements a read task, which reads an offset range of one partition into Arrow tables.
 
 The next fetch is in flight while the previous response is decoded.
 """
@@ -43,17 +43,17 @@ if TYPE_CHECKING:
 FETCH_BYTES: Final = 4 * 1024 * 1024
 FETCH_BYTES_MIN: Final = 64 * 1024
 TABLE_BYTES: Final = 4 * 1024 * 1024
-"""Approximate size of a table in memory."""
+"""The approximate in-memory size of each Arrow table that a read task yields."""
 WAIT_MS: Final = 500
 ERROR_DELAY_S: Final = 0.25
 READ_TIMEOUT_S: Final = 60.0
 """How long a read task waits for the next records, which existed when the range was resolved."""
 SMALL_BATCH: Final = 1_000
-"""Number of records. Tables of smaller batches are combined into one chunk."""
+"""If a table's batches average fewer records than this, they are combined into one Arrow chunk."""
 
 
 class Fetched(NamedTuple):
-    """The frames of one fetch."""
+    """The encoded log entries (frames) that one fetch returned."""
 
     chunk: memoryview
     aborted: Aborted
@@ -63,22 +63,22 @@ class Fetched(NamedTuple):
     term: int
     """The term of the last record."""
     is_checked: bool = False
-    """The checksums of the frames have been compared."""
+    """True if the checksums of the frames have already been verified."""
 
 
 async def fetch(
     cluster: ClusterClient, view: PartitionView, offset: int, last_term: int, isolation: int, bytes_max: int
 ) -> Fetched:
-    """Fetch the frames from ``offset`` on, at least one batch.
+    """Fetch the log frames starting at ``offset``, returning at least one batch.
 
     Args:
-        last_term: term of the previous record, or UNKNOWN_TERM if it was not read.
-        bytes_max: approximate size.
+        last_term: The term of the previous record, or UNKNOWN_TERM if that record was not read.
+        bytes_max: The approximate maximum size of the response.
 
     Raises:
-        OffsetOutOfRange, LogTruncated: the records do not exist any more.
-        RequestTimeout: no records arrived for a minute.
-        RaftlogError: of the last attempt.
+        OffsetOutOfRange, LogTruncated: The records no longer exist.
+        RequestTimeout: No records arrived for a minute.
+        RaftlogError: The last attempt failed with this error.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + READ_TIMEOUT_S
@@ -107,8 +107,11 @@ async def fetch(
 async def wait_for_records(
     cluster: ClusterClient, places: Sequence[tuple[PartitionView, int]], isolation: int, seconds: float
 ) -> None:
-    """Wait until one of these partitions has a record at or after its offset, with one long poll per leader.
-    Also returns after an error of a partition, and after ``seconds``."""
+    """Wait until one of the partitions has a record at or after its given offset, using one long poll per
+    leader.
+
+    The wait also ends if a partition reports an error, or after ``seconds``.
+    """
     polls: list[asyncio.Future[tuple[FetchResponse, memoryview]]] = []
     try:
         async with asyncio.timeout(seconds):
@@ -122,7 +125,7 @@ async def wait_for_records(
                 polls.append(leader.request(FetchRequest(wait_ms, 1, rows, isolation)))
             done, _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
             has_failed = any(each.exception() is not None or _has_error(each.result()[0]) for each in done)
-            if has_failed:  # the next read handles the error; the delay prevents a busy loop
+            if has_failed:  # The next read handles the error. The delay only prevents a busy loop.
                 await asyncio.sleep(ERROR_DELAY_S)
     except TimeoutError:
         pass
@@ -136,10 +139,12 @@ def _has_error(response: FetchResponse) -> bool:
 
 
 def batches_of(topic: str, partition: int, fetched: Fetched, end: int) -> Iterator[pa.RecordBatch]:
-    """The visible records below offset ``end``, with the columns of :data:`SCHEMA`.
+    """Yield the fetched records below offset ``end`` as Arrow batches with the columns of :data:`SCHEMA`.
+
+    Transaction markers and aborted records are skipped.
 
     Raises:
-        CorruptFrame, CorruptBatch: a checksum or a format is wrong.
+        CorruptFrame, CorruptBatch: A checksum does not match, or the data is malformed.
     """
     start = fetched.start
     for header, at in iter_frames(fetched.chunk, check=not fetched.is_checked):
@@ -152,7 +157,8 @@ def batches_of(topic: str, partition: int, fetched: Fetched, end: int) -> Iterat
         if parsed.base_offset >= end:
             return
         try:
-            decoded = decode_columns(batch, topic, partition, check=False)  # the frame's crc covers the batch
+            # The frame's CRC already covers the batch.
+            decoded = decode_columns(batch, topic, partition, check=False)
         except CorruptBatch as error:
             raise unreadable(TopicPartition(topic, partition), parsed, error) from error
         first, last = max(start - parsed.base_offset, 0), min(end, parsed.next_offset) - parsed.base_offset
@@ -163,13 +169,13 @@ def batches_of(topic: str, partition: int, fetched: Fetched, end: int) -> Iterat
 
 
 class Sample(NamedTuple):
-    """What some fetched frames hold."""
+    """Counts and sizes measured on one fetch, from which the size of a whole offset range is estimated."""
 
     offsets: int
     records: int
     log_bytes: int
     memory_bytes: int
-    """As columns in memory."""
+    """The size of the records once they are decoded into Arrow columns."""
 
 
 def measure(topic: str, partition: int, fetched: Fetched) -> Sample:
@@ -184,16 +190,16 @@ def measure(topic: str, partition: int, fetched: Fetched) -> Sample:
 
 
 def read_span(log: Log | None, span: Span, columns: Sequence[str], isolation: str) -> Iterator[pa.Table]:
-    """Read the records of a span, in order, as tables of a few MB. Without a Log, they are all in an archive.
+    """Read a span's records in order, as tables of a few MB. If ``log`` is None, read only from the archive.
 
-    The boundaries of the tables depend only on the records, never on how they were fetched. A task that Ray
-    runs again must return the same blocks, because Ray skips those that it already has from the first run. In
-    a compacted topic records may be removed meanwhile. So there each table has the records of a fixed number
-    of offsets, and may be empty.
+    Table boundaries depend only on the records, never on how they were fetched. A task that Ray retries must
+    return the same blocks, because Ray skips the blocks that it already has from the first run. In a
+    compacted topic, records may be removed between runs, so there each table covers a fixed number of offsets
+    and may be empty.
 
     Raises:
-        UnknownTopic: the topic was deleted since the span was resolved.
-        And the errors of :func:`fetch`, :func:`batches_of` and
+        UnknownTopic: The topic was deleted after the span was resolved.
+        Also the errors of :func:`fetch`, :func:`batches_of` and
         :func:`~raftlog.data.archived.read_without_brokers`.
     """
     tables = _cut_by_offset if span.table_offsets else _cut_by_size
@@ -233,7 +239,7 @@ def _cut_by_offset(batches: Iterator[pa.RecordBatch], span: Span) -> Iterator[li
 
 
 def _read_batches(log: Log | None, span: Span, isolation: str) -> Iterator[pa.RecordBatch]:
-    """The records of a span, in order: the archive's first, then those that only brokers have."""
+    """Yield a span's records in order: first those in the archive, then those that only the brokers have."""
     offset, archived_end = span.start, span.archived_end
     if offset < archived_end:
         for frames in read_without_brokers(span, isolation) if log is None else read_archived(span):
@@ -249,18 +255,20 @@ def _read_batches(log: Log | None, span: Span, isolation: str) -> Iterator[pa.Re
                 yield from batches_of(span.topic, span.partition, fetched, span.end)
         return
     if offset < archived_end:
-        # The archive has no aborted records, and a task that is run elsewhere must return the same.
+        # Use read_committed, because the archive's volume files omit aborted records. A retry of this task
+        # that can reach the archive must return the same records.
         yield from _fetch_batches(log, replace(span, start=offset, end=archived_end), "read_committed")
     if archived_end < span.end:
         yield from _fetch_batches(log, replace(span, start=archived_end), isolation)
 
 
 async def _partition_of(cluster: ClusterClient, span: Span) -> PartitionView:
-    """The partition of a span. A process of Ray reads for many Datasets, so it may still know an earlier
-    topic of that name.
+    """Return the view of the span's partition, refreshing the metadata if it is stale.
+
+    A Ray worker reads for many Datasets, so it may still have an earlier topic of the same name in its cache.
 
     Raises:
-        UnknownTopic: the topic has been deleted and created again.
+        UnknownTopic: The topic has been deleted and recreated.
     """
 
     async def look() -> PartitionView:
@@ -277,13 +285,14 @@ async def _partition_of(cluster: ClusterClient, span: Span) -> PartitionView:
     return await retry(
         look,
         random=cluster.runtime.random,
-        deadline=asyncio.get_running_loop().time() + UNKNOWN_TOPIC_GRACE_S,  # some brokers may be behind
+        # Some brokers may not have the newest metadata yet.
+        deadline=asyncio.get_running_loop().time() + UNKNOWN_TOPIC_GRACE_S,
         retriable=lambda error: isinstance(error, UnknownTopic),
     )
 
 
 def _fetch_batches(log: Log, span: Span, isolation: str) -> Iterator[pa.RecordBatch]:
-    """The records of a span, in order, from brokers."""
+    """Yield a span's records in order, fetching them from the brokers."""
     runtime = client_of(log)
     cluster, loop = runtime.cluster, runtime.io.loop
     view = runtime.io.call(_partition_of(cluster, span))
@@ -311,11 +320,11 @@ def _fetch_batches(log: Log, span: Span, isolation: str) -> Iterator[pa.RecordBa
 
 
 def _table(batches: Sequence[pa.RecordBatch], columns: Sequence[str]) -> pa.Table:
-    """A table of these batches, with few chunks."""
+    """Build a table from the batches, merging them into one chunk if they are small."""
     table = pa.Table.from_batches(batches, SCHEMA).select(columns)
     return table.combine_chunks() if table.num_rows < SMALL_BATCH * len(batches) else table
 
 
 def schema_of(columns: Sequence[str]) -> pa.Schema:
-    """The schema of these columns of :data:`SCHEMA`."""
+    """Return the subset of :data:`SCHEMA` with these columns."""
     return pa.schema([SCHEMA.field(name) for name in columns])

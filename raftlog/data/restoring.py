@@ -1,6 +1,7 @@
-"""Gives columns back what they lose as numpy's arrays, which is how ``map_batches`` passes them by default.
+"""Restores the type information that columns lose as NumPy arrays, the default format of ``map_batches``.
 
-numpy has no null among numbers, so null becomes NaN and integers become doubles. Its times have no zone.
+NumPy's numbers cannot be null, so null becomes NaN and integers become doubles. NumPy's timestamps have no
+time zone.
 """
 
 from __future__ import annotations
@@ -18,16 +19,21 @@ from raftlog.schemas.json_rows import EXACT_MAX
 
 Column: TypeAlias = pa.Array | pa.ChunkedArray
 Path: TypeAlias = tuple[str | None, ...]
-"""To a part of a column: the names of fields, and None for the items of a list."""
+"""The path to a nested part of a column. Each element is a struct field's name, or None for the items of a
+list.
+"""
 
 KEEP: Final = "map_batches(…, batch_format='pyarrow') keeps columns as they are"
-"""What to do about columns that numpy lacks."""
+"""The hint in errors about columns that NumPy cannot represent."""
 LOSES_DIGITS: Final = f"integers from 2**53 on lose digits in a double; {KEEP}"
 
 
 def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:
-    """The rows with null for NaN, and with the types that their columns were read with, where numpy explains
-    the difference. NaN is null in new columns too, because that is what is computed from it."""
+    """Return the rows with NaN replaced by null, and with the types in ``read`` restored where NumPy changed
+    them.
+
+    NaN becomes null in new columns too, because values computed from a null are also NaN.
+    """
     for number, field in enumerate(rows.schema):
         before = read.field(field.name).type if field.name in read.names else pa.null()
         given = rows.column(number)
@@ -37,10 +43,12 @@ def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:
 
 
 def check_digits(rows: pa.Table, read: pa.Schema, wanted: Mapping[str, pa.DataType]) -> None:
-    """Raise InvalidRecord if restored rows still have doubles for integers, because these were too large.
+    """Raise InvalidRecord if an integer column could not be restored, because NumPy's doubles may have lost
+    digits.
 
     Args:
-        wanted: the types to which columns are going to be cast. Whoever casts sees to those.
+        wanted: The types to which some columns will be cast. Those columns are skipped, because the cast
+            checks them.
     """
     for name, column in zip(rows.column_names, rows.columns, strict=True):
         for path, numbers in large_floats(column) if name in read.names else ():
@@ -51,7 +59,9 @@ def check_digits(rows: pa.Table, read: pa.Schema, wanted: Mapping[str, pa.DataTy
 
 
 def large_floats(column: Column, path: Path = ()) -> Iterator[tuple[Path, Column]]:
-    """The parts of a column with floats of which one is too large to say which integer it was."""
+    """Yield the path and values of each nested part of a column that has a float too large to be an exact
+    integer.
+    """
     kind = column.type
     if pa.types.is_floating(kind):
         if pc.any(pc.greater_equal(pc.abs(column.cast(pa.float64())), float(EXACT_MAX))).as_py():
@@ -64,7 +74,7 @@ def large_floats(column: Column, path: Path = ()) -> Iterator[tuple[Path, Column
 
 
 def type_at(kind: pa.DataType, path: Path) -> pa.DataType:
-    """A part of a type. Null: it has none there."""
+    """Return the nested type at ``path``, or Arrow's null type if there is none."""
     for name in path:
         if name is None and is_list(kind):
             kind = kind.value_type
@@ -89,7 +99,8 @@ def _column(array: pa.Array, before: pa.DataType) -> pa.Array:
         parts = [_column(array.field(name), known.get(name, pa.null())) for name in names]
         return pa.StructArray.from_arrays(parts, names, mask=mask)
     if kinds.is_list(kind) or kinds.is_large_list(kind):
-        whole = pa.concat_arrays([array])  # pyarrow takes no mask with the offsets of a slice
+        # Copy the array, because pyarrow does not accept a mask together with the offsets of a slice.
+        whole = pa.concat_arrays([array])
         item = before.value_type if kinds.is_list(before) or kinds.is_large_list(before) else pa.null()
         return type(whole).from_arrays(whole.offsets, _column(whole.values, item), mask=mask)
     if kinds.is_timestamp(kind) and kind.tz is None and kinds.is_timestamp(before):
@@ -98,6 +109,6 @@ def _column(array: pa.Array, before: pa.DataType) -> pa.Array:
         return array
     array = pc.if_else(pc.is_nan(array), pa.scalar(None, kind), array)
     if kinds.is_integer(before) and array.null_count and (pc.max(pc.abs(array)).as_py() or 0) < EXACT_MAX:
-        with suppress(pa.ArrowInvalid):  # the function has made fractions
+        with suppress(pa.ArrowInvalid):  # The cast fails if the user's function has produced fractions.
             return array.cast(before)
     return array

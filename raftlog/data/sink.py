@@ -3,27 +3,27 @@
 ::
 
     tasks      rows -> batches, as values in the object store           (may be retried or run twice)
-    driver     when all batches are there:
+    driver     when all batches are ready:
                  -> open the transactional id, which fences earlier drivers and aborts their transaction
                  -> check that the group's offsets have not changed since the read  (else StaleOffsets)
                  -> send the batches, add the offsets, commit                       (one decision)
 
 Why this is exactly once:
 
-- *One result per task.* A task writes nothing to the topic. Ray may run it as often as it likes: the driver
+- *One result per task.* A task writes nothing to the topic, so Ray may run it any number of times. The driver
   takes one result of each task and sends it once. The producer's sequence numbers remove duplicates of
   retried batches.
 - *All or nothing.* No record can be read until the commit is decided, and afterwards all of them can. If the
   driver dies before that, the transaction is aborted when it times out, or at the next write for the same
   group.
 - *No input twice.* With ``commit=``, records and offsets are committed in one transaction. All writes for a
-  group use one transactional id, so after a driver has opened it no other can commit. Only then it checks
-  that the group's offsets are still those where its input begins. So of two drivers that have read the same
-  input, only one commits.
+  group use one transactional id, so after a driver has opened it, no other driver can commit. Only then does
+  the driver check that the group's offsets still equal the start of its input. If two drivers have read the
+  same input, only one of them commits.
 
 The transaction is open while batches are sent, not while they are computed, so readers of the topic do not
-wait for computations. Sending may take 15 minutes, the longest transaction timeout that brokers allow. Until
-then the batches are in Ray's object store, which spills to disk.
+wait for computations. Sending may take up to 15 minutes, the longest transaction timeout that brokers allow.
+Until they are sent, the batches are in Ray's object store, which spills to disk.
 """
 
 from __future__ import annotations
@@ -82,13 +82,15 @@ Commit: TypeAlias = tuple[str, Mapping[Any, int]]
 
 TIMEOUT_MS_MIN: Final = 60_000
 TIMEOUT_MS_MAX: Final = 15 * 60_000
-"""The longest timeout that brokers allow."""
+"""The longest transaction timeout that brokers allow."""
 BYTES_PER_MS_MIN: Final = 4_000
-"""The lowest rate at which a transaction can send its batches before it times out."""
+"""The slowest send rate that the transaction timeout allows for. The timeout grows with the data size at this
+rate.
+"""
 DEFAULT_MESSAGE_BYTES_MAX: Final = 8 * 1024 * 1024
 MARKERS_TIMEOUT_S: Final = 30.0
 BLOCKS_AHEAD: Final = 3
-"""Blocks that are fetched from other nodes while one is sent."""
+"""The number of blocks that are prefetched from other nodes while a block is being sent."""
 
 
 def write_topic(
@@ -109,7 +111,7 @@ def write_topic(
     log: Log | None = None,
     key_schema: KeySchema | None = None,
 ) -> None:
-    """See :func:`raftlog.write_topic`."""
+    """Write a Dataset to a topic. See :func:`raftlog.write_topic`."""
     log = log or connect.connect()
     if null_timestamp not in ("now", "none"):
         raise ConfigError(f"null_timestamp={null_timestamp!r} is neither 'now' nor 'none'")
@@ -139,7 +141,7 @@ def write_topic(
         commit = check_commit(commit, ds)
         check_group_position(
             log, *commit
-        )  # checked again before the commit; this check only avoids useless work
+        )  # This early check only avoids wasted work. It is repeated before the commit.
     if semantics == "at-least-once":
         with all_or_nothing(ds.context):
             ds.write_datasink(TopicDatasink(log.bootstrap, layout))
@@ -157,7 +159,7 @@ def write_topic(
 
 
 def _limits_of(log: Log, topic: str) -> tuple[int, int]:
-    """The number of partitions of a topic, and the maximum size of its batches."""
+    """Return a topic's number of partitions and its maximum batch size."""
     runtime = client_of(log)
     view: TopicView = runtime.io.call(
         runtime.cluster.topic(validate_topic_name(topic), timeout=LOOKUP_TIMEOUT_S)
@@ -171,8 +173,9 @@ def _limits_of(log: Log, topic: str) -> tuple[int, int]:
 
 
 def _encode_dataset(ds: ray.data.Dataset, layout: Layout) -> tuple[list[Any], int]:
-    """Encode the Dataset in tasks. Returns references to the encoded blocks, in order, and their total
-    size."""
+    """Encode the Dataset in Ray tasks, and return references to the encoded blocks, in order, and their total
+    size.
+    """
     encoding = ds.map_batches(
         partial(encode_table, layout=layout), batch_size=None, batch_format="pyarrow", zero_copy_batch=True
     )
@@ -187,13 +190,15 @@ def _encode_dataset(ds: ray.data.Dataset, layout: Layout) -> tuple[list[Any], in
 
 
 def timeout_for(size: int) -> int:
-    """The timeout in ms for a transaction of this size. If this process dies, readers wait this long."""
+    """Return the timeout in ms for a transaction of ``size`` bytes. If this process dies, readers wait this
+    long.
+    """
     return min(TIMEOUT_MS_MIN + size // BYTES_PER_MS_MIN, TIMEOUT_MS_MAX)
 
 
 @contextlib.contextmanager
 def _temporary_option(options: Any, name: str, value: object) -> Iterator[None]:
-    """Set an option of Ray within a block."""
+    """Set an attribute of a Ray options object for the duration of the block."""
     before = getattr(options, name)
     setattr(options, name, value)
     try:
@@ -224,9 +229,11 @@ def _send_all(
                 if commit is not None:
                     send_offsets(log, producer, *commit)
         except CommitInDoubt:
-            txn.commit()  # the coordinator answers a repeated commit like the first one
+            # Retrying is safe: the coordinator gives a repeated commit the same result as the first.
+            txn.commit()
         except TransactionAborted as aborted:
-            if isinstance(aborted.__cause__, GroupNotEmpty):  # another attempt would not help
+            # Raise the cause instead, because retrying the transaction would not help.
+            if isinstance(aborted.__cause__, GroupNotEmpty):
                 raise aborted.__cause__ from None
             raise
         _wait_for_markers(log, layout.topic, identity)
@@ -234,9 +241,9 @@ def _send_all(
 
 def _fetched(blocks: list[Any]) -> Iterator[pa.Table]:
     for number, ref in enumerate(blocks):
-        ray.wait(blocks[number : number + BLOCKS_AHEAD], timeout=0)  # starts fetching them
+        ray.wait(blocks[number : number + BLOCKS_AHEAD], timeout=0)  # Start prefetching the next blocks.
         yield ray.get(ref)
-        blocks[number] = None  # releases a block that was sent
+        blocks[number] = None  # Drop the reference, so that Ray can free the block.
 
 
 def _send_block(producer: Producer, topic: str, block: pa.Table) -> None:
@@ -250,7 +257,8 @@ def _send_block(producer: Producer, topic: str, block: pa.Table) -> None:
     )
     for partition, records, batch in rows:
         where = None if partition == ANY_PARTITION else partition
-        encoded: Any = memoryview(batch.as_buffer())  # in Ray's shared memory, without a copy
+        # The view points into Ray's shared memory, so nothing is copied.
+        encoded: Any = memoryview(batch.as_buffer())
         send_encoded(producer, topic, where, encoded, records)
 
 
@@ -265,8 +273,7 @@ def _wait_for_markers(log: Log, topic: str, identity: Identity) -> None:
 
 
 def check_group_position(log: Log, group: str, offsets: Offsets) -> None:
-    """Raise StaleOffsets unless the group's committed offsets are those where these records begin, or it has
-    none."""
+    """Raise StaleOffsets if the group has committed offsets that differ from where these records start."""
     committed = committed_offsets(log, group, list(offsets))
     for name, end in offsets.items():
         position = committed.get(name)
@@ -281,7 +288,10 @@ def check_group_position(log: Log, group: str, offsets: Offsets) -> None:
 
 
 def check_commit(commit: Commit, ds: ray.data.Dataset) -> tuple[str, Offsets]:
-    """Check ``commit``. If its offsets are a plain mapping without starts, take those of the Dataset."""
+    """Validate ``commit``, and return its group and offsets.
+
+    If the offsets are a plain mapping, the start offsets and topic ids are taken from the Dataset.
+    """
     if not isinstance(commit, tuple) or len(commit) != 2 or not isinstance(commit[1], Mapping):
         raise ConfigError(f"commit must be a pair of a group and offsets (see offsets_of), not {commit!r}")
     group, offsets = commit
@@ -298,12 +308,13 @@ def check_commit(commit: Commit, ds: ray.data.Dataset) -> tuple[str, Offsets]:
 
 
 class TopicDatasink(Datasink[int]):
-    """Lets tasks write to the topic themselves. If a task fails, its records stay, and its next attempt
-    writes them again.
+    """The at-least-once sink, in which each task writes to the topic directly.
+
+    If a task fails, the records that it has written remain, and its retry writes them again.
 
     Args:
-        bootstrap: the cluster.
-        layout: the columns of which records are made.
+        bootstrap: The details for connecting to the cluster.
+        layout: Describes how columns become records.
     """
 
     def __init__(self, bootstrap: Bootstrap, layout: Layout) -> None:
@@ -311,7 +322,7 @@ class TopicDatasink(Datasink[int]):
         self._layout = layout
 
     def write(self, blocks: Iterable[Any], ctx: Any) -> int:
-        """Write the blocks of a task. Returns the number of records."""
+        """Write the blocks of one task, and return the number of records written."""
         written = 0
         with connect.log_of(self._bootstrap).producer() as producer:
             for block in blocks:
@@ -327,8 +338,11 @@ class TopicDatasink(Datasink[int]):
 
 @contextlib.contextmanager
 def all_or_nothing(context: Any) -> Iterator[None]:
-    """Run a Dataset of this context so that it fails if one block does, whatever ``max_errored_blocks`` says:
-    its offsets cover all rows. Errors of raftlog from tasks are raised as they are."""
+    """Make a Dataset that uses ``context`` fail if any block fails, regardless of ``max_errored_blocks``.
+
+    Skipping a block would lose rows, because the offsets to commit cover all rows. raftlog errors from tasks
+    are raised without Ray's wrapper.
+    """
     with (
         _temporary_option(context, "max_errored_blocks", 0),
         _temporary_option(context, "raise_original_map_exception", True),
@@ -339,12 +353,13 @@ def all_or_nothing(context: Any) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _unwrap_ray_errors() -> Iterator[None]:
-    """Raise errors of raftlog from tasks as they are, not wrapped in Ray's errors."""
+    """Re-raise raftlog errors from tasks directly, instead of wrapped in Ray's errors."""
     try:
         yield
     except ray.exceptions.RayError as error:
         cause: BaseException | None = error
-        # Ray's errors are also of the class of their cause, and their text is a traceback
+        # Ray's errors are also instances of their cause's class, but their message is a traceback, so keep
+        # unwrapping until a plain RaftlogError is found.
         while isinstance(cause, ray.exceptions.RayError) or not isinstance(cause, RaftlogError | None):
             cause = getattr(cause, "cause", None) or cause.__cause__
         if cause is None:

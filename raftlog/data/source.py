@@ -36,25 +36,29 @@ if TYPE_CHECKING:
 Isolation = Literal["read_committed", "read_uncommitted"]
 
 TASKS_PER_CPU: Final = 4
-"""More than one, because tasks take different times and nodes may join."""
+"""The target number of read tasks per CPU. It exceeds one because task durations vary and nodes may join."""
 TASK_BYTES_MIN_USEFUL: Final = 8 * 1024 * 1024
-"""Size in memory below which more tasks do not pay. A task costs Ray about 20 ms of a core, in which it could
-read this much."""
+"""Splitting the input into tasks smaller than this in-memory size does not pay off. A task costs Ray about 20
+ms of one core, which is enough time to read this many bytes.
+"""
 TASK_BYTES_MAX: Final = 256 * 1024 * 1024
-"""Approximate maximum size of a task, which limits the work that is lost when a task is retried. Smaller ones
-would be slower: each waits for the first answer of an archive."""
+"""The approximate maximum size of a task, which limits the work that is lost when a task is retried.
+
+Smaller tasks would be slower, because each one waits for its first response from the archive.
+"""
 
 
 class TopicDatasource(Datasource):
-    """A fixed range of offsets of each partition of some topics.
+    """A Ray Data source that reads a fixed offset range from each partition of some topics.
 
     Args:
-        bootstrap: the cluster. None: there is none, and the spans are in an archive.
-        spans: the range of each partition.
-        columns: names of :data:`raftlog.data.reading.SCHEMA`.
-        isolation: "read_committed" skips the records of aborted transactions.
-        typed: what the values are, if they become columns. It has the ``columns`` then.
-        group: the group at whose offsets the ranges begin, if they do.
+        bootstrap: The details for connecting to the cluster, or None to read only from an archive.
+        spans: The offset range of each partition.
+        columns: The columns to read, from :data:`raftlog.data.reading.SCHEMA`.
+        isolation: With "read_committed", the records of aborted transactions are skipped.
+        typed: How to decode the values into columns. If given, it determines the columns instead of
+            ``columns``.
+        group: The consumer group at whose committed offsets the ranges start, if any.
     """
 
     def __init__(
@@ -72,29 +76,34 @@ class TopicDatasource(Datasource):
         self._columns = list(columns)
         self._isolation = isolation
         self.declared = typed
-        """What the values are for the program."""
+        """How the values are decoded according to the user's program, before any adaptation to a target
+        table.
+        """
         self.typed = typed
-        """How they are read, which a table may have changed."""
+        """How the values are actually decoded. A write may have adapted this to the types of its table."""
         self.group = group
 
     @property
     def offsets(self) -> Offsets:
-        """Where the ranges begin and end."""
+        """The start and end offsets of the ranges that this source reads."""
         return offsets_of_spans(self._spans)
 
     @property
     def lost(self) -> dict[TopicPartition, range]:
-        """Partition -> the offsets that whoever comes to these ranges has read already, and that the topic
-        has lost since."""
+        """The offsets, by partition, that a reader at the start of these ranges has already read but the
+        topic has lost.
+        """
         return {each.name: lost for each in self._spans if (lost := each.lost)}
 
     def begin_at(self, log: Log, starts: Mapping[TopicPartition, int]) -> None:
-        """Let some ranges begin elsewhere, before the Dataset runs. They end where they did, or later if they
-        would begin after that.
+        """Move the start of some ranges, before the Dataset runs.
+
+        The ends stay the same, unless a new start lies beyond its end, in which case the range becomes empty
+        there.
 
         Raises:
-            OffsetOutOfRange: a partition does not have these offsets, or not any more.
-            UnknownTopic: a topic was deleted, and perhaps created again.
+            OffsetOutOfRange: A partition does not have these offsets, or no longer has them.
+            UnknownTopic: A topic was deleted, and perhaps recreated.
         """
         places = self.offsets
         begins = {**places.starts, **starts}
@@ -114,30 +123,33 @@ class TopicDatasource(Datasource):
 
     @property
     def place(self) -> tuple[Bootstrap | None, list[Span], Isolation]:
-        """Where it reads what, and how."""
+        """The cluster's connection details, the offset ranges and the isolation level of this read."""
         return self._bootstrap, self._spans, self._isolation
 
     def estimate_inmemory_data_size(self) -> int:
-        """The size in bytes, estimated from samples."""
+        """Return the size in bytes, as estimated from samples."""
         return sum(each.size for each in self._spans)
 
     def task_count(self, cpus: int) -> int:
-        """The number of tasks with which to read it."""
+        """Return the number of read tasks to use on a Ray cluster with ``cpus`` CPUs."""
         size = self.estimate_inmemory_data_size()
         spread = min(TASKS_PER_CPU * cpus, ceil(size / TASK_BYTES_MIN_USEFUL))
         count = max(spread, ceil(size / TASK_BYTES_MAX), 1)
         while (
             possible := max(len(split_spans(self._spans, count)), 1)
-        ) < count:  # not every number of tasks is possible
+            # ``split_spans`` may return fewer tasks than requested, so lower the count until it delivers them
+            # all.
+        ) < count:
             count = possible
         return count
 
     def get_read_tasks(
         self, parallelism: int, per_task_row_limit: int | None = None, data_context: object = None
     ) -> list[ReadTask]:
-        """About ``parallelism`` tasks of about the same size. Every call returns the same tasks."""
+        """Return about ``parallelism`` tasks of similar size. Repeated calls return the same tasks."""
         schema = schema_of(self._columns) if self.typed is None else self.typed.arrow_schema
-        # the number of records is unknown before they are read: markers and aborted records take offsets too
+        # The number of rows is unknown in advance, because transaction markers and aborted records also use
+        # up offsets.
         return [
             ReadTask(
                 partial(_read, self._bootstrap, spans, self._columns, self._isolation, self.typed),
@@ -161,8 +173,8 @@ def _read(
     isolation: Isolation,
     typed: TypedValues | None = None,
 ) -> Iterator[pa.Table]:
-    """The function of a read task."""
-    # one Log per process, so that tasks share connections
+    """Run one read task, and yield its tables. A task without records yields one empty table."""
+    # There is one Log per process, so that tasks share connections.
     log = None if bootstrap is None else connect.log_of(bootstrap)
     nothing = True
     for span in spans:
@@ -190,7 +202,7 @@ def read_topic(
     key_schema: KeySchema | None = None,
     **options: Any,
 ) -> ray.data.Dataset:
-    """See :func:`raftlog.read_topic`."""
+    """Create a Dataset that reads topics. See :func:`raftlog.read_topic`."""
     check_ray()
     names = [topics] if isinstance(topics, str) else list(topics)
     checked, wanted = check_isolation(isolation), check_columns(columns, schema is not None)
@@ -220,11 +232,12 @@ def read_topic(
 def dataset_of(source: TopicDatasource, options: dict[str, Any]) -> ray.data.Dataset:
     """Create the Dataset that reads a source.
 
-    By default Ray asks for 200 tasks, most of which would take longer to start than to run. If it gets fewer
-    tasks than it asks for, it does not fuse the next operator into them. So the number is set explicitly.
+    The number of tasks is set explicitly. By default Ray requests 200 tasks, most of which would take longer
+    to start than to run. And if Ray gets fewer tasks than it requested, it does not fuse the next operator
+    into them.
     """
     if not ray.is_initialized():
-        ray.init()  # as Ray Data would
+        ray.init()  # Ray Data would initialize Ray implicitly too.
     check_ray()
     if not options.keys() & {"override_num_blocks", "parallelism"}:
         options = options | {"override_num_blocks": source.task_count(_cpus())}
@@ -248,11 +261,13 @@ def _cpus() -> int:
 
 
 def check_columns(columns: Sequence[str] | None, typed: bool = False) -> list[str]:
-    """Check the names of columns, and return them. None means all columns, without ``value`` if columns of a
-    schema take its place.
+    """Validate the column names, and return them.
+
+    None selects all columns, except that ``value`` is omitted if ``typed`` is set, because the schema's
+    columns replace it.
 
     Raises:
-        ConfigError: a column does not exist.
+        ConfigError: A column does not exist.
     """
     every = [name for name in SCHEMA.names if not (typed and name == "value")]
     names = every if columns is None else list(columns)
@@ -270,7 +285,7 @@ def check_isolation(isolation: str) -> Isolation:
 
 
 def offsets_of(ds: ray.data.Dataset) -> Offsets:
-    """See :func:`raftlog.offsets_of`."""
+    """Return the offsets that a Dataset reads. See :func:`raftlog.offsets_of`."""
     sources = sources_of(ds)
     if not sources:
         raise ConfigError(
@@ -291,12 +306,12 @@ def offsets_of(ds: ray.data.Dataset) -> Offsets:
 
 
 def sources_of(ds: ray.data.Dataset) -> list[TopicDatasource]:
-    """The topics that a Dataset reads when it runs."""
+    """Return the topic sources that a Dataset reads when it runs."""
     return list(_sources(ds._logical_plan.dag))
 
 
 def _sources(operator: Any) -> Iterator[TopicDatasource]:
-    """The topics that a logical plan reads. Ray has no public API for this."""
+    """Yield the topic sources in a logical plan. Ray has no public API for this."""
     source = getattr(operator, "datasource", None)
     if isinstance(source, TopicDatasource):
         yield source

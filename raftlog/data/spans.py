@@ -1,7 +1,8 @@
-"""The ranges of offsets that a Dataset reads: resolved once on the driver, and split into read tasks.
+"""The offset ranges (spans) that a Dataset reads. They are resolved once on the driver, and split into read
+tasks.
 
-Offsets say how many records there are, but not their size, which is estimated from a sample of each
-partition. The estimate determines only how the work is split, never what is read.
+Offsets give the number of records but not their size, which is estimated from a sample of each partition. The
+estimate determines only how the work is split, never what is read.
 """
 
 from __future__ import annotations
@@ -49,12 +50,14 @@ partition)."""
 
 SAMPLE_BYTES: Final = 256 * 1024
 COMPACTED_SAMPLES: Final = 4
-"""From so many places of a compacted partition samples are taken."""
+"""The number of positions at which a compacted partition is sampled."""
 DENSE_TABLE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Approximate size of a table whose offsets all have a record, in a compacted topic that has few records
-elsewhere."""
+"""Caps the approximate size of one Arrow table in the dense part of a compacted partition.
+
+Tables there cover a fixed number of offsets, which a mostly sparse partition would otherwise make too large.
+"""
 TASK_BYTES_MIN: Final = 1024 * 1024
-"""Size in memory. A read task that reads less takes longer to start than to run."""
+"""The minimum in-memory size of a read task. A smaller task takes longer to start than to run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,51 +70,61 @@ class Span:
     start: int
     end: int
     log_bytes: float = 0.0
-    """Estimated bytes per offset in the log."""
+    """The estimated number of bytes per offset in the log."""
     memory_bytes: float = 0.0
-    """Estimated bytes per offset as columns in memory."""
+    """The estimated number of bytes per offset after decoding into Arrow columns."""
     table_offsets: int = 0
-    """In a compacted topic, how many offsets the records of a table may have; 0: a table ends when it is
-    large enough."""
+    """The number of offsets that each Arrow table covers in a compacted topic. With 0, tables are split by
+    size.
+    """
     archive: str = ""
-    """URL of the cluster's folder in an archive; empty: brokers have everything."""
+    """The URL of the cluster's folder in the archive, or "" if everything is read from the brokers."""
     volumes: tuple[Volume, ...] = ()
-    """What is read from there, from ``start`` on."""
+    """The archived volume files that hold the span's records, from ``start`` onwards."""
     newest: NewestRecords | None = None
-    """Without brokers: where the records are that no volume has yet."""
+    """For reads without brokers, the archive locations of the records that are not in a volume file yet."""
     position: int | None = None
-    """Where a reader is that comes to this span, if there is a gap before ``start``."""
+    """If an offset gap precedes ``start``, the offset at which a reader stands before skipping the gap.
+    Otherwise None.
+    """
 
     @property
     def name(self) -> TopicPartition:
-        """The partition."""
+        """The topic and partition of this span."""
         return TopicPartition(self.topic, self.partition)
 
     @property
     def begin(self) -> int:
-        """Where a reader is that comes to this span."""
+        """A reader's offset when it reaches this span: ``start``, or an earlier offset if a gap precedes the
+        span.
+        """
         return self.start if self.position is None else self.position
 
     @property
     def lost(self) -> range:
-        """The offsets before ``begin`` that a reader can only know from records that are lost: it is in the
-        middle of a gap."""
+        """The offsets of lost records that a reader at ``begin`` must already have read.
+
+        The range is empty unless ``begin`` lies inside an offset gap. A reader can only get there by reading
+        records that were lost later.
+        """
         inside = (self.begin - self.start) % GAP_OFFSETS
         return range(self.begin - inside, self.begin)
 
     @property
     def size(self) -> int:
-        """Estimated size of its columns in memory."""
+        """The estimated size of the span's records as Arrow columns in memory."""
         return ceil((self.end - self.start) * self.memory_bytes)
 
     @property
     def archived_end(self) -> int:
-        """The records below this offset are read from the archive."""
-        volumes = getattr(self, "volumes", ())  # drivers of earlier releases send spans without it
+        """The offset below which records are read from the archive's volume files."""
+        volumes = getattr(self, "volumes", ())  # Drivers of older releases send spans without ``volumes``.
         return min(volumes[-1].end_offset, self.end) if volumes else self.start
 
     def between(self, start: int, end: int) -> Span:
-        """A part of the span."""
+        """Return the part of this span from ``start`` to ``end``, with only the volume files that
+        overlap it.
+        """
         volumes = self.volumes
         first = bisect_right(volumes, start, key=lambda volume: volume.end_offset)
         last = bisect_left(volumes, end, key=lambda volume: volume.base_offset)
@@ -119,8 +132,10 @@ class Span:
 
 
 class Offsets(dict[Any, int]):
-    """How far a Dataset reads: partition -> the offset after its last record. A group commits these offsets
-    when it has processed the Dataset."""
+    """Maps each partition that a Dataset reads to the offset after the last record read.
+
+    A group commits these offsets when it has processed the Dataset.
+    """
 
     def __init__(
         self,
@@ -130,17 +145,20 @@ class Offsets(dict[Any, int]):
     ) -> None:
         super().__init__(ends)
         self.starts: dict[TopicPartition, int] = dict(starts or {})
-        """Where the Dataset begins. A group with a higher committed offset has already processed some of
-        it."""
+        """The offsets at which the Dataset starts. A group with a higher committed offset has already
+        processed part of the Dataset.
+        """
         self.topic_ids: dict[str, bytes] = dict(topic_ids or {})
-        """Ids of topics by name, because a topic may be deleted, and another one have its name."""
+        """The topic ids by name. They reveal whether a topic was deleted and recreated under the same
+        name.
+        """
 
     def copy(self) -> Offsets:
-        """A copy that includes ``starts`` and ``topic_ids``."""
+        """Return a copy that includes ``starts`` and ``topic_ids``."""
         return Offsets(self, self.starts, self.topic_ids)
 
     def __or__(self, other: Mapping[Any, int]) -> Offsets:  # type: ignore[override]
-        """The offsets of two Datasets."""
+        """Merge the offsets of two Datasets."""
         return Offsets(
             {**self, **other},
             self.starts | getattr(other, "starts", {}),
@@ -152,7 +170,9 @@ class Offsets(dict[Any, int]):
 
 
 def offsets_of_spans(spans: Sequence[Span]) -> Offsets:
-    """The Offsets of spans, of which each partition has one, or several that follow one another."""
+    """Return the start and end offsets of the spans. Several spans of one partition must be consecutive and
+    in order.
+    """
     return Offsets(
         {each.name: each.end for each in spans},
         {each.name: each.begin for each in reversed(spans)},
@@ -172,18 +192,20 @@ def find_spans(
     isolation: str,
     positions: Mapping[Any, int] | None = None,
 ) -> list[Span]:
-    """Resolve one span for each partition of the topics, or several if it has gaps. They may be empty.
+    """Resolve one span for each partition of the topics, or several if the partition has gaps. Spans may be
+    empty.
 
     Args:
-        topics: names of the topics.
-        start: where to begin; with a group, only for partitions where it has committed nothing.
-        end: where to stop: the first offset that is not read.
-        group: begin at its committed offsets. Waits while an open transaction may change them.
-        isolation: with "read_committed" a partition ends where its first open transaction begins.
-        positions: the group's offsets, if the caller knows them.
+        topics: The names of the topics.
+        start: Where to start. With a group, this applies only to partitions without a committed offset.
+        end: Where to stop: the first offset that is not read.
+        group: Start at this group's committed offsets. The call waits while an open transaction may change
+            them.
+        isolation: With "read_committed", a partition ends where its first open transaction begins.
+        positions: The group's committed offsets, if the caller already has them.
 
     Raises:
-        As :func:`resolve`.
+        The same errors as :func:`resolve`.
     """
     runtime = client_of(log)
     cluster = runtime.cluster
@@ -207,7 +229,9 @@ def find_spans(
 
 
 def _resets(group: str | None, offsets: Mapping[TopicPartition, int]) -> str:
-    """The calls that set a group to these offsets, and leave its others alone."""
+    """Return the Python calls, for an error hint, that reset the group to these offsets and change no
+    others.
+    """
     by_topic: dict[str, dict[tuple[str, int], int]] = {}
     for (topic, partition), offset in offsets.items():
         by_topic.setdefault(topic, {})[topic, partition] = offset
@@ -236,13 +260,14 @@ async def _partitions_of(cluster: ClusterClient, topics: Sequence[str]) -> list[
     if not topics:
         raise ConfigError("topics is empty: name at least one topic")
     names = dict.fromkeys(validate_topic_name(name) for name in topics)
-    await cluster.metadata(list(names), timeout=LOOKUP_TIMEOUT_S)  # somebody may have added partitions
+    # Refresh the metadata, because partitions may have been added.
+    await cluster.metadata(list(names), timeout=LOOKUP_TIMEOUT_S)
     found = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in names]
     return [view for topic in found for view in topic.partitions]
 
 
 class Place(Protocol):
-    """A partition of a cluster or an archive."""
+    """A partition, either in a running cluster or in an archive."""
 
     @property
     def topic(self) -> str: ...
@@ -266,16 +291,17 @@ class Finder(Protocol[P_contra]):
 async def resolve(
     finder: Finder[P], views: Sequence[P], start: Where, end: Where, committed: Mapping[Any, int]
 ) -> list[Span]:
-    """Resolve one span for each of the partitions.
+    """Resolve one span (offset range) for each of the partitions.
 
     Args:
-        finder: of the cluster. With READ_COMMITTED a partition ends where its first open transaction begins.
-        start: where to begin, for partitions that are not in ``committed``.
-        end: where to stop.
-        committed: (topic, partition) -> where to begin.
+        finder: Looks up offsets. With READ_COMMITTED, a partition ends where its first open transaction
+            begins.
+        start: Where to start in the partitions that are not in ``committed``.
+        end: Where to stop.
+        committed: The offsets at which to start, by (topic, partition).
 
     Raises:
-        OffsetOutOfRange: the partition does not have these offsets, or not any more.
+        OffsetOutOfRange: A partition does not have these offsets, or no longer has them.
         UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
     """
     _check_partitions(views, start, end)
@@ -296,7 +322,7 @@ async def resolve(
                 raise OffsetOutOfRange(
                     f"{view} has offsets {first} to {last}, not {offset}", start=first, end=last
                 )
-        # with these, the end may validly be before the start
+        # With a committed offset or a time as a bound, the end may legitimately precede the start.
         moments = name in committed or isinstance(start, datetime) or isinstance(end, datetime)
         if high < low and not moments:
             raise ConfigError(f"{view}: start offset {low} is above end offset {high}")
@@ -305,7 +331,9 @@ async def resolve(
 
 
 def _of(where: Where, name: tuple[str, int], otherwise: Where) -> Where:
-    """The position in one partition."""
+    """Return the position that ``where`` specifies for one partition, or ``otherwise`` if a mapping
+    omits it.
+    """
     return where.get(name, otherwise) if isinstance(where, Mapping) else where
 
 
@@ -325,7 +353,9 @@ async def _find_offsets(
     firsts: Sequence[int],
     lasts: Sequence[int],
 ) -> list[int]:
-    """The offset of each partition's position. Partitions with the same time are looked up together."""
+    """Convert each partition's position to an offset. Partitions with the same timestamp are looked up
+    together.
+    """
     since: dict[P, int] = {}
     for when in dict.fromkeys(each for each in wheres if isinstance(each, datetime)):
         timed = [view for view, where in zip(views, wheres, strict=True) if where == when]
@@ -352,7 +382,7 @@ async def _find_offsets(
 
 
 async def estimate_sizes(cluster: ClusterClient, spans: Sequence[Span], isolation: str) -> list[Span]:
-    """The same spans, with estimates of their size."""
+    """Sample the spans, and return them with their size estimates filled in."""
     return await asyncio.gather(*(_estimate_size(cluster, each, isolation) for each in spans))
 
 
@@ -369,18 +399,19 @@ async def _estimate_size(cluster: ClusterClient, span: Span, isolation: str) -> 
 
 
 def sample_places(span: Span, compacted: bool) -> list[int]:
-    """Offsets from which on to take samples."""
-    if compacted:  # fewer records are left in the older part
+    """Return the offsets at which to sample a span for its size estimate."""
+    if compacted:  # Sample at several offsets, because compaction leaves fewer records in the older part.
         count = COMPACTED_SAMPLES
         return sorted({span.start + (span.end - span.start) * each // count for each in range(count)})
     if not span.volumes:
         return [span.start]
-    # Brokers have the newest records in memory, and would have to get the first ones from the archive.
+    # Sample at the end, because brokers have the newest records in memory but would have to fetch the oldest
+    # ones from the archive.
     return [max(span.start, span.end - max(int(SAMPLE_BYTES / _archived_bytes(span)), 1))]
 
 
 def sized(span: Span, samples: Sequence[Sample], compacted: bool) -> Span:
-    """The span with estimates of its size."""
+    """Return the span with size estimates computed from the samples."""
     log_bytes = fmean(each.log_bytes / each.offsets for each in samples)
     memory_bytes = fmean(each.memory_bytes / each.offsets for each in samples)
     if compacted:
@@ -396,7 +427,7 @@ def sized(span: Span, samples: Sequence[Sample], compacted: bool) -> Span:
 
 
 def _archived_bytes(span: Span) -> float:
-    """Bytes per offset in its volumes."""
+    """Return the average number of bytes per offset in the span's archived volume files."""
     offsets = offsets_between(span.volumes[0].base_offset, span.volumes[-1].end_offset)
     return sum(each.length for each in span.volumes) / max(offsets, 1)
 
@@ -414,7 +445,7 @@ def split_spans(spans: Sequence[Span], parallelism: int) -> list[list[Span]]:
     share = max(total / max(parallelism, 1), TASK_BYTES_MIN)
     tasks: list[list[Span]] = []
     open_size = 0.0
-    """The size of the last task so far."""
+    """The total size of the pieces assigned to the last task so far."""
     for span in spans:
         for piece in _pieces(span, share):
             if not tasks or open_size + piece.size > share:
@@ -429,7 +460,7 @@ def _pieces(span: Span, share: float) -> list[Span]:
     records = span.end - span.start
     if records == 0:
         return []
-    # rounding avoids an additional piece for a span slightly above a share
+    # Rounding avoids an extra piece for a span that is only slightly larger than one share.
     count = max(1, min(records, round(span.size / share)))
     edges = [span.start + records * each // count for each in range(count + 1)]
     return [span.between(low, high) for low, high in pairwise(edges)]

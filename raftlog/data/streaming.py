@@ -2,11 +2,12 @@
 
 The only state of a stream is the committed offsets of its group. If the output of a batch was written with
 ``commit=(group, offsets_of(batch))``, the batch is committed exactly once. Otherwise the stream commits it
-when the loop asks for the next batch: at least once, for sinks that are not topics. If the loop is left, its
-last batch is not committed.
+when the loop requests the next batch, which gives at-least-once delivery to sinks that are not topics. If the
+loop exits, its last batch is not committed.
 
-Tables have offsets of their own, which count (``tables/writing.py``). Only a write to them shows these, so a
-stream whose group follows tables returns an empty batch now and then when it has no other.
+Tables store their own offsets, which take precedence over the group's (see ``tables/writing.py``). A table's
+offsets are only checked when a batch is written to it. An idle stream whose group writes to tables therefore
+yields an empty batch from time to time.
 """
 
 from __future__ import annotations
@@ -46,16 +47,17 @@ if TYPE_CHECKING:
     from raftlog.schemas.given import KeySchema, Schema
 
 IDLE_S: Final = 5.0
-"""How long a stream without new records waits for one, before it looks for new partitions."""
+"""How long an idle stream waits for a record before it checks for new partitions."""
 POLL_S: Final = 0.25
-"""Longest interval at which a stream checks whether its next batch is full."""
+"""The longest interval at which a stream checks whether its next batch is full."""
 ASK_TABLES_S: Final = 60.0
-"""How long a stream without new records waits until it lets its tables say whether they were rolled back."""
+"""The interval at which an idle stream yields an empty batch, so that writing it reveals any table
+rollback.
+"""
 
 
 class DatasetStream(Iterator[ray.data.Dataset]):
-    """An iterator of micro-batches, created by :func:`raftlog.stream`. Use it in one thread only, except
-    :meth:`stop`."""
+    """An iterator of micro-batches, created by :func:`raftlog.stream`. Only :meth:`stop` is thread-safe."""
 
     def __init__(
         self,
@@ -81,19 +83,23 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         self._typing = typing
         self._stopped = threading.Event()
         self._waiting: Future[None] | None = None
-        """Done when a record arrives."""
+        """While the stream is idle, a future that completes when a record arrives. :meth:`stop` cancels
+        it.
+        """
         self._returned: OpenBatch | None = None
-        """The last batch that was returned, until it is known to be committed."""
+        """The most recently returned batch, which is kept until the next call commits it."""
         self._returned_at = -inf
         spans = find_spans(log, self._topics, start, "latest", group, isolation)
         self._positions: dict[Any, int] = offsets_of_spans(spans).starts
         self._followed = followed_by(log, group, list(self._positions))
         self._ends = {each.name: each.end for each in spans} if until == "end" else None
-        """With ``until="end"``, where the stream ends."""
+        """The offsets at which the stream stops if ``until="end"`` was given, and otherwise None."""
 
     def stop(self) -> None:
-        """Return no further batch, and end a wait for one. May be called from any thread. The current batch
-        is not affected."""
+        """Stop the stream, and interrupt any wait for the next batch. The current batch is not affected.
+
+        This method may be called from any thread.
+        """
         self._stopped.set()
         waiting = self._waiting
         if waiting is not None:
@@ -104,7 +110,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         unread = self._wait_for_batch()
         if unread is None:
             raise StopIteration
-        # The types are those of all that has come, so they do not depend on where this batch ends.
+        # Infer types from all unread records, so that the types do not depend on where this batch ends.
         typed = None if self._typing is None else self._typing.of(self._log, unread, self._isolation)
         spans = limit_spans(self._up_to_table(unread), self._rows_max, self._bytes_max)
         if typed is not None and typed.on_error == "dead-letters":
@@ -116,10 +122,10 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         return dataset_of(source, self._options)
 
     def _commit_previous(self) -> None:
-        """Commit the previous batch, unless its output was written with its offsets.
+        """Commit the previous batch, unless the write of its output has already committed its offsets.
 
         Raises:
-            StaleOffsets: another consumer or driver commits offsets of this group.
+            StaleOffsets: Another consumer or driver is committing offsets for this group.
         """
         batch, self._returned = self._returned, None
         if batch is None:
@@ -138,7 +144,9 @@ class DatasetStream(Iterator[ray.data.Dataset]):
     # -- the next batch --------------------------------------------------------------------------------------
 
     def _wait_for_batch(self) -> list[Span] | None:
-        """Wait until the next batch is due. Returns all that is unread, or None at the end of the stream."""
+        """Wait until the next batch is due, and return all unread spans. Return None at the end of the
+        stream.
+        """
         since: float | None = None
         while not self._stopped.is_set():
             spans = self._unread_spans()
@@ -160,7 +168,10 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         return None
 
     def _asks_tables(self, now: float) -> bool:
-        """Whether it is time for an empty batch. A stream that ends has at most one."""
+        """Return whether to yield an empty batch now, so that the group's tables are checked for rollbacks.
+
+        A stream with ``until="end"`` yields at most one such batch.
+        """
         is_due = now - self._returned_at >= (ASK_TABLES_S if self._ends is None else inf)
         return is_due and any(each.tables for each in self._followed.values())
 
@@ -169,12 +180,14 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         return await estimate_sizes(cluster, await spare_brokers(cluster, spans), self._isolation)
 
     def _wait_for_record(self, spans: Sequence[Span]) -> None:
-        """Wait until a record arrives after one of these spans, or until ``IDLE_S`` is over."""
+        """Wait until a record arrives after one of these spans, or until ``IDLE_S`` has passed."""
         waiting = self._waiting = asyncio.run_coroutine_threadsafe(
             self._arrival(spans), self._runtime.io.loop
         )
         try:
-            if not self._stopped.is_set():  # from now on stop() cancels the wait
+            # Check after setting ``_waiting``: an earlier stop() is seen here, and a later one cancels the
+            # wait.
+            if not self._stopped.is_set():
                 waiting.result()
         except CancelledError:
             pass
@@ -191,8 +204,11 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         await wait_for_records(cluster, places, ISOLATIONS[self._isolation], IDLE_S)
 
     def _up_to_table(self, spans: list[Span]) -> list[Span]:
-        """End where a table is that has got more than the group. Then each table has the whole batch or
-        nothing of it, which rows need that were materialized."""
+        """Shorten the spans so that they end at the offsets of the nearest table that is ahead of the group.
+
+        Each table then has either all of the batch or none of it. Materialized batches need this, because
+        their start cannot be moved.
+        """
         ends = nearest_ahead(self._followed, {each.name: each.begin for each in spans})
         if ends is None:
             return spans
@@ -200,8 +216,11 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         return cut if any(each.start < each.end for each in cut) else spans
 
     def _unread_spans(self) -> list[Span]:
-        """All records that exist now and were not returned yet, without those behind a gap: they are in a
-        later batch."""
+        """Return the spans of all records that have not been returned yet, up to each partition's first
+        offset gap.
+
+        Records after a gap go into a later batch.
+        """
         parts = find_spans(
             self._log, self._topics, "earliest", "latest", self._group, self._isolation, self._positions
         )
@@ -245,7 +264,7 @@ def stream(
     key_schema: KeySchema | None = None,
     **options: Any,
 ) -> DatasetStream:
-    """See :func:`raftlog.stream`."""
+    """Create a stream of micro-batches. See :func:`raftlog.stream`."""
     if max_rows < 1 or max_bytes < 1 or max_seconds <= 0:
         raise ConfigError(f"{max_rows=}, {max_bytes=} and {max_seconds=} must all be above 0")
     if until not in (None, "end"):

@@ -1,5 +1,7 @@
-"""Looks at all records of a read for ``schema="json"``, before it runs: every block needs the same columns,
-and a sample would make them a matter of chance."""
+"""Scans all records of a ``schema="json"`` read before the read runs, to infer its columns.
+
+Every block needs the same columns, and inferring them from a sample would make them depend on chance.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +20,21 @@ if TYPE_CHECKING:
     from raftlog.client.extension import Bootstrap
 
 Seen: TypeAlias = Mapping[str, Objects]
-"""What "value" and "key" have been, as far as they have no schema."""
+"""Summaries of the JSON objects seen so far, under "value" and "key", for whichever of the two has no
+schema.
+"""
 
 TASK_BYTES: Final = 32 * 1024 * 1024
-"""Up to this size the caller looks itself, which takes less time than to start tasks."""
+"""The input size per scan task. Smaller inputs are scanned in the calling process, which is faster than a
+task.
+"""
 TASKS_MAX: Final = 1_000
 
 
 def survey(log: Log | None, spans: Sequence[Span], isolation: str, before: Seen) -> Seen:
-    """What has been seen before, which is not changed, together with the records of these spans."""
+    """Scan the records of ``spans``, and return their JSON summaries merged with ``before``, which is not
+    modified.
+    """
     if not before:
         return before
     tasks = min(ceil(sum(each.size for each in spans) / TASK_BYTES), TASKS_MAX)

@@ -1,7 +1,7 @@
-"""Replaces the column of values by the columns of a schema, and back.
+"""Converts the column of raw values to the columns of a schema, and back.
 
-A record that does not fit has null in all columns of the schema, the reason in ``_error`` and its bytes in
-``_value``. A tombstone has null in all of them.
+A record that does not match the schema has null in all of the schema's columns, the reason in ``_error`` and
+its raw bytes in ``_value``. A tombstone has null in all of these columns.
 """
 
 from __future__ import annotations
@@ -38,15 +38,16 @@ _PLACE: Final = ("topic", "partition", "offset")
 
 @dataclass(frozen=True)
 class TypedValues:
-    """How values are read.
+    """Describes how a read decodes record values, and optionally keys, into columns.
 
     Args:
-        schema: what they are.
-        columns: the record's columns with plain names. None: see :mod:`~raftlog.data.naming`.
-        on_error: what happens to those that do not fit.
-        marked: the record's columns with an underscore.
-        keys: what the keys are. None: bytes.
-        seen: of which the schemas were made, where the user has given none.
+        schema: The schema of the values.
+        columns: The record attributes to expose under their own names, or None if the read uses only
+            underscore names (see :mod:`~raftlog.data.naming`).
+        on_error: What to do with records that do not match the schema.
+        marked: The record attributes to expose with a leading underscore.
+        keys: The schema of the keys, or None to leave them as bytes.
+        seen: The summaries of JSON objects from which the schemas were inferred, if the user gave none.
     """
 
     schema: ValueSchema
@@ -59,12 +60,12 @@ class TypedValues:
 
     @cached_property
     def naming(self) -> Naming:
-        """What the columns are called."""
+        """The names of the output columns."""
         return Naming.of([each.name for each in self.schema.kind], self.columns, self.marked)
 
     @property
     def wanted(self) -> list[str]:
-        """The columns of records that have to be read."""
+        """The raw record columns that must be read to produce the output."""
         names = [name for name in self.naming.record.values() if name != TOMBSTONE]
         if self.keys is not None:
             names += ["key", "headers"] if self.keys.schema.reads_headers else ["key"]
@@ -73,7 +74,7 @@ class TypedValues:
 
     @cached_property
     def arrow_schema(self) -> pa.Schema:
-        """What :meth:`convert` returns."""
+        """The schema of the tables that :meth:`convert` returns."""
         own = {each.name: each for each in (*SCHEMA, pa.field(TOMBSTONE, pa.bool_()))}
         if self.keys is not None:
             own["key"] = pa.field("key", self.keys.type)
@@ -90,23 +91,27 @@ class TypedValues:
 
     @property
     def described(self) -> Columns:
-        """What writers have to know of its columns."""
+        """The description of the output columns that writers need."""
         fields = self.seen["value"].fields if "value" in self.seen else {}
         shapes = {column: fields[name] for column, name in self.naming.fields.items() if name in fields}
         return Columns(self.arrow_schema, self.naming, shapes)
 
     def with_seen(self, seen: Seen) -> TypedValues:
-        """The same for more records, as if the read had had them from the start."""
+        """Return a copy whose inferred schemas are rebuilt from ``seen``, as if the read had always covered
+        those records.
+        """
         schema = schema_for(seen["value"]) if "value" in seen else self.schema
         keys = Keys(schema_for(seen["key"])) if "key" in seen else self.keys
         return replace(self, schema=schema, keys=keys, seen=seen)
 
     def for_table(self, table: pa.Schema, widens: Widens, is_direct: bool) -> TypedValues:
-        """The same with the types of a table, where the user has given none.
+        """Return a copy whose inferred types are adapted to a target table. Schemas that the user gave are
+        unchanged.
 
         Args:
-            is_direct: the rows go there as they are. A transformation expects what the topic has, and may
-                make anything of it, so the table only decides among the types that a field has there.
+            is_direct: True if the rows go to the table untransformed. Otherwise the transformation expects
+                the topic's types and may output anything, so the table only chooses among the types that a
+                field has in the topic.
         """
         columns = self.arrow_schema.names
         names = zip(columns, self.naming.in_table(columns, table.names), strict=True)
@@ -134,7 +139,11 @@ class TypedValues:
         return replace(self, schema=schema, keys=keys)
 
     def decode(self, table: pa.Table) -> tuple[pa.StructArray, pa.Array | None, dict[int, str]]:
-        """The fields and typed keys of a table with the columns :attr:`wanted`, and why rows do not fit."""
+        """Decode a table that has the columns in :attr:`wanted`.
+
+        Return the value fields, the decoded keys (None without a key schema), and the error message of each
+        invalid row.
+        """
         reads_headers = self.schema.reads_headers or (
             self.keys is not None and self.keys.schema.reads_headers
         )
@@ -150,10 +159,10 @@ class TypedValues:
         return columns, keys, unfit | {row: f"key: {reason}" for row, reason in reasons.items()}
 
     def convert(self, table: pa.Table) -> pa.Table:
-        """Decode the values of a table with the columns :attr:`wanted`.
+        """Convert a table of raw records, with the columns in :attr:`wanted`, to the output columns.
 
         Raises:
-            DeserializationError: with on_error="raise", a value does not fit.
+            DeserializationError: A record does not match the schema, and ``on_error`` is "raise".
         """
         columns, keys, unfit = self.decode(table)
         if unfit and self.on_error == "raise":
@@ -190,7 +199,9 @@ def _whole(column: pa.ChunkedArray) -> pa.Array:
 
 
 def _explained(values: pa.ChunkedArray, unfit: dict[int, str]) -> list[pa.Array]:
-    """The columns for records that do not fit."""
+    """Return the ``_error`` and ``_value`` columns, which hold the reason and the raw bytes of each invalid
+    record.
+    """
     if not unfit:
         return [pa.nulls(len(values), pa.string()), pa.nulls(len(values), pa.binary())]
     reasons: list[str | None] = [None] * len(values)
@@ -214,18 +225,19 @@ def _error(table: pa.Table, row: int, reason: str) -> DeserializationError:
 def values_of(
     table: pa.Table, schema: ValueSchema | None, others: Sequence[str | None], tombstones: str | None = None
 ) -> pa.LargeBinaryArray:
-    """Encode columns as values.
+    """Encode the rows of a table as record values.
 
     Args:
-        table: with the columns of the schema, and maybe more. A field may have its own name there, or the one
-            that it has when it is read.
-        schema: what to write. None: objects with all columns.
-        others: names of columns that say something else about a record.
-        tombstones: the column that says which rows are tombstones, if any.
+        table: The rows. They must have the schema's required columns, and may have more. A field's column has
+            either the field's own name or the prefixed name that a read gives it.
+        schema: The schema to encode with, or None to write JSON objects that contain all columns.
+        others: The columns that hold other parts of the record, such as the key. They are left out of JSON
+            objects.
+        tombstones: The boolean column that marks tombstones, if there is one.
 
     Raises:
-        ConfigError: a column is missing, or has a type that JSON lacks.
-        InvalidRecord: a row does not fit the schema.
+        ConfigError: A column is missing, or has a type that JSON cannot represent.
+        InvalidRecord: A row does not match the schema.
     """
     if schema is None:
         left_out = {*others, ERROR, VALUE, RAW_KEY}
@@ -263,10 +275,10 @@ def values_of(
 
 
 def keys_of(table: pa.Table, name: str, keys: Keys | Literal["json"]) -> pa.LargeBinaryArray:
-    """Encode a column as keys. Those that did not fit when they were read are written as they were.
+    """Encode a column as record keys. Keys that were invalid when they were read are written back unchanged.
 
     Raises:
-        ConfigError, InvalidRecord: as :func:`values_of`.
+        ConfigError, InvalidRecord: See :func:`values_of`.
     """
     column = plain_column(table, name)
     if not isinstance(keys, Keys):
@@ -280,7 +292,10 @@ def keys_of(table: pa.Table, name: str, keys: Keys | Literal["json"]) -> pa.Larg
 
 
 def _raw_values(table: pa.Table) -> pa.LargeBinaryArray | None:
-    """The values of records that did not fit when they were read: they are written as they were."""
+    """Return the raw bytes of the values that were invalid when read, which are written back unchanged.
+
+    Return None if there are no such rows.
+    """
     if ERROR not in table.column_names or table.column(ERROR).null_count == table.num_rows:
         return None
     if VALUE not in table.column_names:
@@ -290,17 +305,18 @@ def _raw_values(table: pa.Table) -> pa.LargeBinaryArray | None:
 
 
 def plain_column(table: pa.Table, name: str) -> pa.Array:
-    """A column. Ray makes tensors of lists that were numpy's: here they are lists again.
+    """Return a column as a plain Arrow array, converting Ray's tensor and object extension types back to
+    lists.
 
     Raises:
-        InvalidRecord: it has Python objects that are no columns.
+        InvalidRecord: The column holds Python objects that Arrow cannot represent.
     """
     array = _whole(table.column(name))
     if not isinstance(array.type, pa.BaseExtensionType):
         return array
     shape = getattr(array.type, "shape", None)
     if shape is None:
-        try:  # Ray pickles lists of structs
+        try:  # Ray stores lists of structs as pickled Python objects.
             return pa.array(array.to_pylist())
         except (pa.ArrowException, TypeError, ValueError):
             raise InvalidRecord(
@@ -313,10 +329,11 @@ def plain_column(table: pa.Table, name: str) -> pa.Array:
 
 
 def integers_again(column: pa.Array | pa.ChunkedArray, wanted: pa.DataType) -> pa.Array | pa.ChunkedArray:
-    """Make NaN null if integers are wanted: where one is null, numpy has floats.
+    """Replace NaN with null if ``wanted`` is an integer type, because NumPy turns nullable integers into
+    floats.
 
     Raises:
-        pyarrow.ArrowInvalid: a number is so large that it may have lost digits on the way.
+        pyarrow.ArrowInvalid: A number is large enough to have lost digits as a float.
     """
     if any(pa.types.is_integer(type_at(wanted, path)) for path, _ in large_floats(column)):
         raise pa.ArrowInvalid(LOSES_DIGITS)

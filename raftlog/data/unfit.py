@@ -1,7 +1,7 @@
-"""Writes the records of a stream that do not fit its schema to topics of dead letters.
+"""Writes the records of a stream that do not match its schema to dead-letter topics.
 
-That happens before the batch with their neighbours is returned. So no letter is lost, and some may come again
-if the program dies before it has committed the batch.
+The dead letters are written before the stream returns the batch that they belong to. None is lost, but some
+may be written twice if the program dies before it commits the batch.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ def write_dead_letters(
     group: str,
     done: TypedValues | None = None,
 ) -> None:
-    """Write what does not fit in these spans, if anything, to the dead-letter topics of their topics.
+    """Write the records in ``spans`` that do not match the schema to the dead-letter topic of their topic.
 
     Args:
-        done: what does not fit this has been written already.
+        done: A decoding whose invalid records have already been dead-lettered. Those records are skipped.
 
     Raises:
-        As :func:`raftlog.write_topic`.
+        The same errors as :func:`raftlog.write_topic`.
     """
     by_topic = defaultdict(list)
     for span in spans:
@@ -71,11 +71,12 @@ def write_dead_letters(
 
 
 def write_earlier_dead_letters(log: Log, source: TopicDatasource, starts: Mapping[Any, int]) -> None:
-    """Write the dead letters of a batch that has been moved to before these offsets. The schema may have
-    changed since the records there were read first.
+    """Dead-letter the invalid records that a batch gained when its start was moved back from ``starts``.
+
+    Those records were read before, but the schema may have changed since then.
 
     Raises:
-        As :func:`raftlog.write_topic`.
+        The same errors as :func:`raftlog.write_topic`.
     """
     typed, (_, spans, isolation) = source.declared, source.place
     if typed is not None and typed.on_error == "dead-letters":
@@ -86,10 +87,12 @@ def write_earlier_dead_letters(log: Log, source: TopicDatasource, starts: Mappin
 
 
 def write_further_dead_letters(source: TopicDatasource, typed: TypedValues) -> None:
-    """Write the dead letters that a batch has in addition if it is read in this way, as for a table.
+    """Dead-letter the additional records of a batch that become invalid when it is decoded with ``typed``.
+
+    This happens when the types are adapted to a target table.
 
     Raises:
-        As :func:`raftlog.write_topic`.
+        The same errors as :func:`raftlog.write_topic`.
     """
     done, (bootstrap, spans, isolation) = source.typed, source.place
     if done is not None and typed.on_error == "dead-letters" and not _takes_the_same(typed, done):
@@ -99,7 +102,9 @@ def write_further_dead_letters(source: TopicDatasource, typed: TypedValues) -> N
 
 
 def _takes_the_same(typed: TypedValues, done: TypedValues) -> bool:
-    """Whether the types differ only in doubles for integers that fit there."""
+    """Return whether both decodings accept the same records, differing at most in a lossless widening to
+    doubles.
+    """
     shapes, done = done.described.shapes, replace(done, marked=typed.marked)
     return typed.arrow_schema.names == done.arrow_schema.names and all(
         new.type == old.type
@@ -110,18 +115,20 @@ def _takes_the_same(typed: TypedValues, done: TypedValues) -> bool:
 
 @dataclass(frozen=True)
 class DeadLetters(TypedValues):
-    """Reads only what does not fit, as dead letters of a group."""
+    """A decoding that outputs only the records that do not match the schema, formatted as a group's dead
+    letters.
+    """
 
     group: str
     done: TypedValues | None = None
 
     @cached_property
     def arrow_schema(self) -> pa.Schema:
-        """What :meth:`convert` returns."""
+        """The schema of the tables that :meth:`convert` returns."""
         return pa.schema([SCHEMA.field(name) for name in _COLUMNS])
 
     def convert(self, table: pa.Table) -> pa.Table:
-        """See :meth:`TypedValues.convert`."""
+        """Return the table's invalid records, with dead-letter headers added."""
         *_, reasons = self.decode(table)
         rows = sorted(reasons.keys() - (self.done.decode(table)[2] if self.done and reasons else ()))
         errors = pa.array([reasons[row] for row in rows], pa.string())

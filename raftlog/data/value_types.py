@@ -1,4 +1,4 @@
-"""Finds out what the values and keys of topics are, for a Dataset or for each batch of a stream."""
+"""Determines the schemas of a topic's values and keys, for a Dataset or for each batch of a stream."""
 
 from __future__ import annotations
 
@@ -35,10 +35,13 @@ def typing_of(
     key_schema: Any = None,
     is_stream: bool = False,
 ) -> Typing | None:
-    """What these arguments of :func:`raftlog.read_topic` say. None: values stay bytes.
+    """Validate the schema arguments of :func:`raftlog.read_topic`, and return a :class:`Typing` for them.
+
+    Return None if there is no schema, in which case values remain bytes.
 
     Raises:
-        As :class:`Typing`, and ConfigError: they do not go together.
+        ConfigError: The arguments conflict.
+        Also the errors of :class:`Typing`.
     """
     if schema is None:
         if record_columns is not None or key_schema is not None:
@@ -53,17 +56,19 @@ def typing_of(
 
 
 class Typing:
-    """What a user has said of the values.
+    """Resolves the user's schema arguments to concrete schemas, by querying a registry or inferring them from
+    JSON.
 
     Args:
-        schema, key_schema: see :func:`raftlog.schemas.given.schema_of`.
-        topics: those that are read. A registry has the schema of the first one.
-        columns, marked: the record's columns, as in :class:`~raftlog.data.typed.TypedValues`.
-        on_error: what happens to values that do not fit.
-        is_stream: more records may come, so it is no mistake if none is JSON now.
+        schema, key_schema: See :func:`raftlog.schemas.given.schema_of`.
+        topics: The topics that are read. A registry is queried for the schema of the first one.
+        columns, marked: The record attributes to expose, as in :class:`~raftlog.data.typed.TypedValues`.
+        on_error: What to do with records that do not match the schema.
+        is_stream: True if more records may arrive, so that finding no JSON object yet is not an error.
 
     Raises:
-        As :func:`raftlog.schemas.given.schema_of`, and ConfigError: there is no such way.
+        ConfigError: ``on_error`` is invalid, or there is a key schema but the key is not read.
+        Also the errors of :func:`raftlog.schemas.given.schema_of`.
     """
 
     def __init__(
@@ -93,12 +98,15 @@ class Typing:
         self._seen: Seen = {name: Objects() for name, each in self._schemas.items() if each is None}
         self._inferred: dict[str, ValueSchema] = {}
         self._looked_at: dict[tuple[bytes, int], range] = {}
-        """By topic id and partition, offsets that ``_seen`` covers."""
+        """The offsets that have already been scanned into ``_seen``, by topic id and partition."""
         self._typed()
 
     def of(self, log: Log | None, spans: Sequence[Span], isolation: str) -> TypedValues:
-        """What the values of these spans are. A registry is asked now, so it knows all that they were written
-        with. "json" has the fields of these records and of those of earlier calls."""
+        """Return how to decode the records of these spans.
+
+        A registry is queried on every call, so that it has every schema that the records were written with.
+        With "json", the schema has the fields of these records and of the records of earlier calls.
+        """
         for name, given in self._given.items():
             if isinstance(given, Registry):
                 self._schemas[name] = self._ask(name)
@@ -112,7 +120,7 @@ class Typing:
         return typed
 
     def _survey(self, log: Log | None, spans: Sequence[Span], isolation: str) -> None:
-        """Look at those records that no earlier call had."""
+        """Scan the records that no earlier call has scanned, and add their JSON fields to ``_seen``."""
         looked_at, unseen = dict(self._looked_at), []
         for span in spans:
             known = looked_at.get((span.topic_id, span.partition), range(0))

@@ -1,4 +1,4 @@
-"""Repeats what a catalog or a store may refuse now and allow later."""
+"""Retries calls to a catalog or an object store, with exponential backoff."""
 
 from __future__ import annotations
 
@@ -17,21 +17,25 @@ T = TypeVar("T")
 logger = logging.getLogger("raftlog.data")
 
 LOAD_TIMEOUT_S: Final = 30.0
-"""How long to wait for a table before there is anything to write."""
+"""How long to retry loading a table before any rows have been computed."""
 COMMIT_TIMEOUT_S: Final = 300.0
-"""How long to try to commit rows that were computed."""
+"""How long to retry committing rows that have already been computed."""
 PAUSE_FIRST_S: Final = 0.1
 PAUSE_MAX_S: Final = 10.0
 TELL_AFTER_S: Final = 3.0
 
 
 class GaveUp(Exception):
-    """The time is over. The last error is the cause, unless it names a URL with a login or parameters."""
+    """The retries have timed out.
+
+    The last error is chained as the cause, unless its message contains a URL with credentials or query
+    parameters.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Attempts:
-    """How to wait. Tests pass a clock of their own."""
+    """Retries a call with backoff. Tests substitute their own clock and sleep function."""
 
     clock: Callable[[], float] = monotonic
     pause: Callable[[float], None] = sleep
@@ -39,16 +43,17 @@ class Attempts:
     def repeat(
         self, attempt: Callable[[], T], what: str, seconds: float, refusals: tuple[type[Exception], ...]
     ) -> T:
-        """Call a function until it returns.
+        """Call a function until it succeeds, and return its result.
 
         Args:
-            attempt: the function.
-            what: what it does, for messages.
-            seconds: for how long.
-            refusals: errors that it would raise again. (Those of raftlog say so themselves.)
+            attempt: The function to call.
+            what: A description of the operation, for log messages.
+            seconds: How long to keep retrying.
+            refusals: The exception types that are permanent, and are raised at once. raftlog's own errors are
+                retried only if they are marked as retriable.
 
         Raises:
-            GaveUp: it still fails.
+            GaveUp: The function was still failing when the time ran out.
         """
         began = self.clock()
         pause = PAUSE_FIRST_S
@@ -63,7 +68,9 @@ class Attempts:
                 past = self.clock() - began
                 said = f"{type(error).__name__}: {shown_error(error)}"
                 if past + pause > seconds:
-                    is_hidden = shown_error(error) != str(error)  # a traceback would show it
+                    # If the message had to be redacted, do not chain the error, because a traceback would
+                    # reveal the secret.
+                    is_hidden = shown_error(error) != str(error)
                     raise GaveUp(said) from (None if is_hidden else error)
                 level = logging.WARNING if past >= TELL_AFTER_S else logging.INFO
                 logger.log(level, "cannot %s yet, trying again: %s", what, said)

@@ -1,6 +1,6 @@
-"""Rows that replace or delete those of their key. Of each key the last one in the Dataset counts.
+"""Upserts and deletes by key. If a key occurs several times in the Dataset, its last row wins.
 
-Tasks reduce their blocks to that, and the program that commits reduces the blocks.
+Each task reduces its blocks to the last row per key, and the driver merges those results before it commits.
 """
 
 from __future__ import annotations
@@ -29,25 +29,27 @@ _ROW: Final = "raftlog.row"
 _TEXTS: Final = (pa.string(), pa.large_string())
 _EVENT: Final = ("op", "before", "after")
 _UPSERTS: Final = ("c", "r", "u")
-"""Debezium's operations create, read (in a snapshot) and update."""
+"""Debezium's operation codes for create, read (in a snapshot) and update."""
 
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """What becomes of some keys. Each is in one row of these two."""
+    """The rows to upsert and the keys to delete. Each key occurs exactly once, in either ``rows`` or
+    ``deleted``.
+    """
 
     rows: pa.Table
     deleted: pa.Table
-    """Only the columns of the key."""
+    """The keys to delete. This table has only the key columns."""
 
     @property
     def keys(self) -> pa.Table:
-        """All of them; first those of the rows."""
+        """All affected keys: first those of the upserted rows, then the deleted ones."""
         return pa.concat_tables([self.rows.select(self.deleted.column_names), self.deleted])
 
 
 def combined(parts: Sequence[Changes]) -> Changes:
-    """What is left of changes that follow one another."""
+    """Merge consecutive sets of changes, keeping only the last change to each key."""
     keys = pa.concat_tables(each.keys for each in parts)
     counts = [count for each in parts for count in (len(each.rows), len(each.deleted))]
     is_row = np.repeat([True, False] * len(parts), counts)
@@ -57,7 +59,7 @@ def combined(parts: Sequence[Changes]) -> Changes:
 
 
 def _is_last(keys: pa.Table) -> np.ndarray:
-    """For each row whether no later one has its key."""
+    """Return a mask that is true for the last row of each key."""
     numbered = keys.append_column(_ROW, pa.array(np.arange(len(keys))))
     last = numbered.group_by(keys.column_names).aggregate([(_ROW, "max")])
     found = np.zeros(len(keys), bool)
@@ -66,7 +68,7 @@ def _is_last(keys: pa.Table) -> np.ndarray:
 
 
 def without(rows: pa.Table, keys: pa.Table) -> pa.Array:
-    """The numbers of the rows that have none of these keys, in order."""
+    """Return the sorted indexes of the rows whose key is not in ``keys``."""
     numbered = (
         rows.select(keys.column_names).cast(keys.schema).append_column(_ROW, pa.array(np.arange(len(rows))))
     )
@@ -75,7 +77,7 @@ def without(rows: pa.Table, keys: pa.Table) -> pa.Array:
 
 @dataclass(frozen=True, slots=True)
 class Keyed:
-    """How to read changes from rows. See :func:`raftlog.write_iceberg`."""
+    """Describes how rows are interpreted as upserts and deletes. See :func:`raftlog.write_iceberg`."""
 
     key: tuple[str, ...]
     delete: str | None
@@ -83,27 +85,30 @@ class Keyed:
 
     @property
     def record_columns(self) -> tuple[str, ...]:
-        """What has to be read of records besides their values."""
+        """The record attributes that must be read in addition to the values."""
         if self.delete == TOMBSTONE and not self.is_debezium:
             return ("key", "tombstone")
         return ("key",) if RECORD_KEY in self.key else ()
 
     @property
     def exact(self) -> tuple[str, ...]:
-        """Columns whose integers stay integers: keys, and rows of a database, which has types."""
+        """The columns whose integers must not be widened to doubles: the keys, or Debezium's already typed
+        database rows.
+        """
         return ("before", "after", "payload") if self.is_debezium else self.key
 
     def split(self, rows: pa.Table, added: Sequence[str], target: pa.Schema) -> tuple[pa.Table, np.ndarray]:
-        """The rows as the table is to have them, and for each whether it deletes. Then only its key counts.
+        """Return the rows to store, and a mask of the rows that are deletes. Only the key of a delete is
+        meaningful.
 
         Args:
-            rows: a block.
-            added: columns that were read only for this.
-            target: the columns of the table so far.
+            rows: One block of the Dataset.
+            added: The columns that were read only to detect keys and deletes, and are not stored.
+            target: The table's current schema.
 
         Raises:
-            ConfigError: a column is missing.
-            InvalidRecord: a row has no key, or is no change.
+            ConfigError: A column is missing.
+            InvalidRecord: A row has no key, or is not a valid change event.
         """
         if self.is_debezium:
             rows, deletes = _of_debezium(rows, self.key)
@@ -123,12 +128,16 @@ class Keyed:
         return self.stored(rows, added), deletes
 
     def stored(self, rows: pa.Table, added: Sequence[str]) -> pa.Table:
-        """Without the columns that only say what to do."""
+        """Return the rows without the control columns (the delete flag and ``added``), unless they are part
+        of the key.
+        """
         unwanted = {self.delete, *added} - set(self.key)
         return rows.select([name for name in rows.column_names if name not in unwanted])
 
     def as_read(self, target: pa.Schema) -> pa.Schema:
-        """The columns of a table where the values of records have them."""
+        """Return the table's schema as it appears in record values: unchanged, or nested in a Debezium
+        envelope.
+        """
         if not self.is_debezium:
             return target
         row = pa.struct([each.with_nullable(True) for each in target])
@@ -136,7 +145,10 @@ class Keyed:
         return pa.schema({**event, "payload": pa.struct(event)})
 
     def changes(self, rows: pa.Table, deletes: np.ndarray, target: pa.Schema) -> Changes:
-        """What :meth:`split` has returned, with the types of a table. Raises as :func:`fit`."""
+        """Convert the result of :meth:`split` to :class:`Changes` with the table's types.
+
+        Raises the same errors as :func:`fit`.
+        """
         columns = pa.schema([(name, target.field(name).type) for name in self.key])
         keys = fit(rows.select(self.key), columns).cast(columns)
         is_last = _is_last(keys)
@@ -159,7 +171,7 @@ class Keyed:
         return found
 
     def _with_keys_of_records(self, rows: pa.Table, deletes: np.ndarray, target: pa.Schema) -> pa.Table:
-        """A tombstone has no fields, so those of the key come from the key of its record."""
+        """Fill in null key columns from the record's key, because a tombstone has no value fields."""
         if RECORD_KEY not in rows.column_names or RECORD_KEY in self.key:
             return rows
         keys = rows.column(RECORD_KEY)
@@ -185,7 +197,9 @@ class Keyed:
 
 
 def keyed_by(key: str | Sequence[str] | None, delete: str | None, changes: str) -> Keyed | None:
-    """Check the arguments of a write. None: it appends."""
+    """Validate the ``key=``, ``delete=`` and ``changes=`` arguments of a write. Return None if the write only
+    appends.
+    """
     if changes not in ("rows", "debezium"):
         raise ConfigError(f"{changes=} must be 'rows' or 'debezium'")
     if key is None:
@@ -199,7 +213,7 @@ def keyed_by(key: str | Sequence[str] | None, delete: str | None, changes: str) 
 
 
 def _are_records(rows: pa.Table) -> bool:
-    """Whether they were read without a schema."""
+    """Return whether the rows are raw records, which were read without a schema."""
     columns = set(zip(RECORD.names, RECORD.types, strict=True))
     return "value" in rows.column_names and all((each.name, each.type) in columns for each in rows.schema)
 
@@ -213,8 +227,14 @@ def _like(keys: pa.ChunkedArray, column: pa.ChunkedArray) -> pa.ChunkedArray:
 
 
 def _warn_of_other_keys(rows: pa.Table, name: str) -> None:
-    """A tombstone may come in a block of its own, where nothing shows that its key is not the column."""
-    with suppress(KeyError, pa.ArrowInvalid, pa.ArrowNotImplementedError):  # a tombstone would raise
+    """Warn if the record keys differ from the key column, because tombstones would then delete the wrong
+    rows.
+
+    The check runs on blocks without tombstones, because a tombstone may arrive alone in a block, where
+    nothing reveals the mismatch.
+    """
+    # Ignore these errors, because a tombstone would raise them later anyway.
+    with suppress(KeyError, pa.ArrowInvalid, pa.ArrowNotImplementedError):
         column = rows.column(name)
         if pc.any(pc.not_equal(column, _like(rows.column(RECORD_KEY), column))).as_py():
             logger.warning(
@@ -228,7 +248,9 @@ def _warn_of_other_keys(rows: pa.Table, name: str) -> None:
 def _completed(
     column: pa.ChunkedArray, keys: pa.ChunkedArray, name: str, where: np.ndarray
 ) -> pa.ChunkedArray:
-    """A column of the key with the keys of the records where it is null, in some rows."""
+    """Return the key column with its nulls filled in from the record keys, in the rows selected by
+    ``where``.
+    """
     try:
         if kinds.is_null(column.type):
             column = column.cast(_as_text(keys).type)
@@ -252,7 +274,7 @@ def _refuse_unfit(rows: pa.Table) -> None:
 
 
 def _fields_of(column: pa.ChunkedArray) -> dict[str, pa.ChunkedArray]:
-    if not kinds.is_struct(column.type):  # null in the whole batch
+    if not kinds.is_struct(column.type):  # The column is null in the whole batch.
         return {}
     return dict(zip((each.name for each in column.type), column.flatten(), strict=True))
 
@@ -260,7 +282,10 @@ def _fields_of(column: pa.ChunkedArray) -> dict[str, pa.ChunkedArray]:
 def _of_both(
     bare: dict[str, pa.ChunkedArray], wrapped: dict[str, pa.ChunkedArray]
 ) -> dict[str, pa.ChunkedArray]:
-    """The columns of events of which some are in a payload: the connector's setting has changed."""
+    """Merge the columns of Debezium events with and without a ``payload`` wrapper.
+
+    Both forms occur in one batch if the connector's configuration has changed.
+    """
     if "op" not in wrapped:
         return bare
     parts = [pa.table({name: each[name] for name in _EVENT if name in each}) for each in (bare, wrapped)]
@@ -274,10 +299,13 @@ def _of_both(
 
 
 def _of_debezium(events: pa.Table, key: Sequence[str]) -> tuple[pa.Table, np.ndarray]:
-    """The rows of change events. The tombstone that follows a deletion says nothing new."""
+    """Extract the rows and the delete mask from Debezium change events.
+
+    The tombstone that Debezium sends after each delete is redundant, and is ignored.
+    """
     _refuse_unfit(events)
     columns = dict(zip(events.column_names, events.columns, strict=True))
-    if "payload" in columns:  # JSON with its schema in each value
+    if "payload" in columns:  # The JSON converter wraps the event in "payload" when it embeds the schema.
         wrapped = _fields_of(columns["payload"])
         columns = _of_both(columns, wrapped) if "op" in columns else wrapped
     if "op" not in columns:

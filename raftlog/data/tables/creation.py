@@ -1,4 +1,4 @@
-"""What a table is made of that a write finds missing."""
+"""Describes how a write creates its table if the table does not exist."""
 
 from __future__ import annotations
 
@@ -14,20 +14,25 @@ from raftlog.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class Creation:
-    """How to make a table."""
+    """The schema and partitioning with which to create a missing table."""
 
     schema: pa.Schema | None = None
-    """None: the first rows say."""
+    """The table's schema, or None to derive it from the first rows."""
     partition_by: tuple[str, ...] = ()
 
     @property
     def partition_columns(self) -> list[str]:
-        """The columns by which, or by a part of which, it is partitioned."""
+        """The columns that the table is partitioned by, including the top-level columns of nested partition
+        fields.
+        """
         names = [partition_field(each)[0] for each in self.partition_by]
         return [*names, *(name.partition(".")[0] for name in names)]
 
     def columns(self, rows: pa.Schema) -> pa.Schema:
-        """The first columns of a table for such rows, with types that tables have."""
+        """Return the new table's initial schema, converted to types that table formats support.
+
+        The schema of the first ``rows`` is used unless an explicit schema was given.
+        """
         if self.schema is None:
             return pa.schema(additional_fields(rows, pa.schema([])))
         fields = additional_fields(self.schema, pa.schema([]))
@@ -35,7 +40,9 @@ class Creation:
 
 
 def creation_of(create: bool | pa.Schema, partition_by: str | Sequence[str]) -> Creation | None:
-    """Check the arguments of a write. None: the table has to exist."""
+    """Validate the ``create=`` and ``partition_by=`` arguments. Return None if the table must already
+    exist.
+    """
     columns = (partition_by,) if isinstance(partition_by, str) else tuple(partition_by)
     if not isinstance(create, bool | pa.Schema):
         raise ConfigError(f"{create=} must be True, False or a pyarrow.Schema")
@@ -47,7 +54,7 @@ def creation_of(create: bool | pa.Schema, partition_by: str | Sequence[str]) -> 
 
 
 def check_partitioning(columns: Sequence[str], schema: pa.Schema) -> None:
-    """Raise ConfigError unless a new table has the columns by which it is partitioned."""
+    """Raise ConfigError if the schema of a new table lacks one of its partition columns."""
     for name in columns:
         if name not in schema.names and name.partition(".")[0] not in schema.names:
             raise ConfigError(
@@ -57,7 +64,9 @@ def check_partitioning(columns: Sequence[str], schema: pa.Schema) -> None:
 
 
 def partition_field(text: str) -> tuple[str, str]:
-    """The column and the transform of ``region``, ``day(at)`` or ``bucket(16, id)``."""
+    """Parse a partition field such as ``region``, ``day(at)`` or ``bucket(16, id)`` into its column and
+    transform.
+    """
     if found := re.fullmatch(r"(year|month|day|hour)\(\s*(.+?)\s*\)", text):
         return found[2], found[1]
     if found := re.fullmatch(r"(bucket|truncate)\(\s*([1-9]\d*)\s*,\s*(.+?)\s*\)", text):

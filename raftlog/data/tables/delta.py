@@ -1,12 +1,12 @@
-"""Commits to Delta tables: files of rows, together with the offsets up to which they were read.
+"""Commits data files to Delta tables, together with the offsets up to which their rows were read.
 
-The offsets are what the format has for this: the versions of application transactions, of which a commit has
-one for each partition. They stay in the table's checkpoints. They do not go back when the table is restored,
-so if its history has that after the pipeline's last commit, those of the restored version count.
+The offsets are stored as the versions of Delta's application transactions, one per partition in each commit.
+They survive in the table's checkpoints. A RESTORE does not roll them back, so if the history has a RESTORE
+after the pipeline's last commit, the offsets of the restored version are used.
 
-A commit is the log's next file, which the store creates only if it does not exist. deltalake would try again
-with the file after that, without comparing the offsets, so it may try only once. Each commit also has a mark,
-by which an attempt is found whose answer was lost.
+A commit creates the next file of the Delta log, which the store allows only if the file does not exist yet.
+On a conflict, deltalake would retry with the following file without comparing the offsets, so its retries are
+disabled. Each commit also carries a unique marker, by which an attempt whose response was lost can be found.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MARK: Final = "raftlog.write"
-"""In the information of a commit, what tells it from all others."""
+"""The commit-info key that holds a unique id for each write."""
 GROUP: Final = "raftlog.group"
-"""There, the pipeline that it brings forward."""
+"""The commit-info key that holds the name of the pipeline's consumer group."""
 
 _REFUSALS: Final = (
     DeltaProtocolError,
@@ -68,31 +68,33 @@ _REFUSALS: Final = (
     TypeError,
     ValueError,
 )
-"""Errors that the same call would raise again."""
+"""Permanent errors, which are not retried."""
 _DELETED: Final = "raftlog_deletes_this_key"
 _RULES: Final = {"delta.generationExpression", "delta.identity.start", "delta.invariants"}
-"""What fields may have, and whoever writes has to see to."""
+"""Field metadata keys for rules that writers must enforce. raftlog does not, so it rejects tables that have
+them.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """Data files that are not in the table yet."""
+    """Data files that have been written but not yet committed to the table."""
 
     files: Sequence[AddAction]
     table_id: str
-    """Of the table for which they were written."""
+    """The id of the table for which the files were written."""
     changes: Changes | None = None
-    """Instead of files, rows by key."""
+    """For a write with ``key=``, the upserts and deletes to merge instead of appending files."""
 
 
 class DeltaLog:
-    """A Delta table.
+    """Loads a Delta table and commits to it.
 
     Args:
-        uri: a folder, or a URL such as ``s3://bucket/orders``.
-        storage_options: of deltalake.
-        attempts: how long to wait for the store.
-        creation: how to make it if it does not exist.
+        uri: A folder, or a URL such as ``s3://bucket/orders``.
+        storage_options: The storage options to pass to deltalake.
+        attempts: Retries failed calls to the store.
+        creation: How to create the table if it does not exist.
     """
 
     def __init__(
@@ -115,16 +117,16 @@ class DeltaLog:
         return f"table {shown_address(self.uri)}"
 
     def load(self) -> DeltaTable:
-        """The table as it is now.
+        """Load the current version of the table.
 
         Raises:
-            ConfigError: there is no such table, or it has rules that its writers have to apply.
-            ConnectionLost: the store does not answer.
+            ConfigError: The table does not exist, or has constraints that writers must enforce.
+            ConnectionLost: The store does not respond.
         """
         return self._ask(self._load, f"load {self}", LOAD_TIMEOUT_S)
 
     def find(self) -> DeltaTable | None:
-        """As :meth:`load`. None: it is yet to be created."""
+        """Load the table as :meth:`load` does, but return None if it has yet to be created."""
         return self._ask(self._find, f"load {self}", LOAD_TIMEOUT_S)
 
     def _ask(self, attempt: Callable[[], T], what: str, seconds: float) -> T:
@@ -161,7 +163,7 @@ class DeltaLog:
         return table
 
     def positions(self, step: Step) -> Positions:
-        """How far the table is with a pipeline, in the partitions of a step."""
+        """Return the table's stored offsets for the pipeline and the partitions of ``step``."""
 
         def attempt() -> Positions:
             table = self._find()
@@ -175,7 +177,8 @@ class DeltaLog:
         for commit in _history(table) if stored.offsets else ():
             if commit["version"] > at:
                 continue
-            if MARK in commit and commit.get(GROUP, step.pipeline) == step.pipeline:  # earlier releases: none
+            # Commits by older releases do not name their group.
+            if MARK in commit and commit.get(GROUP, step.pipeline) == step.pipeline:
                 break
             if commit.get("operation") == "RESTORE":
                 restored = self._restored_by(commit, step)
@@ -183,13 +186,14 @@ class DeltaLog:
         return stored
 
     def _restored_by(self, commit: Mapping[str, Any], step: Step) -> DeltaTable:
-        """The version to which a commit has restored the table."""
+        """Load the table version that a RESTORE commit went back to."""
         said = commit.get("operationParameters", {})
         table = self._load()
         try:
             if said.get("version") not in (None, "null"):
                 table.load_as_version(int(said["version"]))
-            else:  # deltalake's milliseconds; Spark has a time without its zone
+            # deltalake records milliseconds. Spark records a time without a zone, which is rejected below.
+            else:
                 table.load_as_version(datetime.fromtimestamp(int(said["datetime"]) / 1000, UTC))
         except (DeltaError, KeyError, ValueError) as error:
             raise ConfigError(
@@ -201,22 +205,22 @@ class DeltaLog:
         return table
 
     def append(self, written: Written, step: Step | None) -> None:
-        """Add files to the table, in one commit.
+        """Add files to the table in one commit.
 
         Args:
-            written: the files, also none at all.
-            step: the offsets of their rows, for which the table must be where they begin. None: their rows
-                are nobody's.
+            written: The files to add. There may be none.
+            step: The offset ranges of the rows, which must start at the table's stored offsets. With None,
+                the rows belong to no pipeline and no offsets are stored.
 
         Raises:
-            StaleOffsets: it is elsewhere.
-            TransactionAborted: the table is not the one for which the files were written.
-            CommitInDoubt: the store does not answer for minutes.
-            Busy: others have committed before each attempt, for minutes.
+            StaleOffsets: The table's offsets differ from where the rows start.
+            TransactionAborted: The table was dropped or recreated after the files were written.
+            CommitInDoubt: The store did not respond for minutes, so the outcome is unknown.
+            Busy: For minutes, every attempt lost the race to another writer.
         """
         mark = uuid4().hex
         tried: list[int] = []
-        """The versions that the attempts would have been."""
+        """The table version that each attempt tried to create."""
         in_doubt = False
 
         def attempt() -> None:
@@ -242,7 +246,7 @@ class DeltaLog:
             except CommitFailedError as error:
                 if self._load().version() < tried[-1]:
                     raise ConfigError(f"{self} takes no such commit: {shown_error(error)}") from error
-                raise  # somebody was first
+                raise  # Another writer committed first, so retry.
             except Exception as error:
                 in_doubt = in_doubt or not isinstance(error, _REFUSALS)
                 raise
@@ -258,11 +262,11 @@ class DeltaLog:
             raise Busy(f"{self}: nothing could be committed ({gave_up})") from gave_up
 
     def add_columns(self, schema: pa.Schema) -> None:
-        """Give the table the columns that rows of a schema have in addition, or create it with them.
+        """Add the columns of ``schema`` that the table lacks, creating the table if necessary.
 
         Raises:
-            ConfigError: it cannot have such columns.
-            ConnectionLost: the store does not answer.
+            ConfigError: The table cannot have such columns.
+            ConnectionLost: The store does not respond.
         """
 
         def attempt() -> None:
@@ -272,7 +276,7 @@ class DeltaLog:
                 if fields := additional_fields(schema, arrow_schema(table)):
                     table.alter.add_columns(Schema.from_arrow(pa.schema(fields)).fields)
             except (OSError, CommitFailedError, RaftlogError):
-                raise  # the store, or somebody was first
+                raise  # Leave these to the retry loop: the store failed, or another writer committed first.
             except Exception as error:  # noqa: BLE001 - deltalake has no class for what it refuses
                 raise ConfigError(
                     f"{self} cannot have the columns of these rows ({_listed(schema)}): {shown_error(error)}",
@@ -296,16 +300,17 @@ def _listed(schema: pa.Schema) -> str:
 
 
 def arrow_schema(table: DeltaTable) -> pa.Schema:
-    """The table's columns."""
+    """Return the table's schema as an Arrow schema."""
     return pa.schema(table.schema().to_arrow())
 
 
 def _commit(table: DeltaTable, written: Written, properties: CommitProperties) -> None:
-    """Make the table's next version."""
+    """Commit the table's next version, by merging the changes or appending the files."""
     before = table.version()
     if written.changes is not None:
         _merge(table, written.changes, properties)
-    if table.version() == before:  # also a merge that changes nothing has offsets
+    # A merge that changes nothing creates no version, but its offsets must still be committed.
+    if table.version() == before:
         columns = table.metadata().partition_columns
         table.create_write_transaction(
             list(written.files), "append", table.schema(), columns, commit_properties=properties
@@ -342,7 +347,10 @@ def _positions_in(table: DeltaTable, step: Step) -> Positions:
 
 
 def _history(table: DeltaTable) -> Iterator[dict[str, Any]]:
-    """The commits that its log still has, from the newest on. Most who ask need only the first."""
+    """Yield the commits in the table's log, newest first.
+
+    They are loaded in growing batches, because most callers need only the first.
+    """
     count, below = 1, table.version() + 1
     while True:
         commits = list(table.history(count))
@@ -360,6 +368,6 @@ def _app_id(step: Step, place: Place) -> str:
 
 
 def _has_mark(table: DeltaTable, first: int, mark: str) -> bool:
-    """Whether one of the commits from version ``first`` on has the mark."""
+    """Return whether any commit from version ``first`` onwards carries the write id ``mark``."""
     commits = takewhile(lambda each: each["version"] >= first, _history(table))
     return any(each.get(MARK) == mark for each in commits)

@@ -1,5 +1,6 @@
-"""Lets Ray's tasks write the data files of a Delta table. Ray's own datasink does that; the commit is
-ours."""
+"""Writes the data files of a Delta table in Ray tasks. Ray's datasink writes the files, and raftlog commits
+them.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +31,11 @@ if TYPE_CHECKING:
 
 
 class DeltaFiles(DeltaDatasink):
-    """Ray's datasink without its commit. See :class:`~raftlog.data.tables.running.Files`.
+    """Ray's Delta datasink, used only to write files. Implements :class:`~raftlog.data.tables.running.Files`.
 
     Args:
-        table: for which the files are.
-        loaded: that table as it is now.
+        table: The table that the files are written for.
+        loaded: The current version of that table.
     """
 
     widens = False
@@ -50,7 +51,11 @@ class DeltaFiles(DeltaDatasink):
             raise ConfigError(f"Ray cannot write to {table}: {error}") from error
 
     def write_rows(self, rows: pa.Table, ctx: Any) -> list[Any]:
-        """Raises InvalidRecord for bytes of which Ray cannot make the name of a partition."""
+        """Write rows to data files, and return their add actions.
+
+        Raises InvalidRecord if a binary partition column is not valid UTF-8, because Ray cannot name the
+        partition then.
+        """
         for name in self._partitions_of_bytes():
             try:
                 rows.column(name).cast(pa.large_string())
@@ -58,8 +63,8 @@ class DeltaFiles(DeltaDatasink):
                 raise InvalidRecord(
                     f"column {name!r} has bytes that are no UTF-8, and Delta's partitions are texts"
                 ) from error
-        # Ray would give the files of each attempt the same names, so one that was thought dead could write to
-        # a file that is in the table.
+        # Use a fresh id, because Ray would give every attempt the same file names. An attempt that was
+        # presumed dead could then overwrite a file that is already in the table.
         ctx.kwargs["write_uuid"] = uuid4().hex
         return list(self.write([rows], ctx).add_actions)
 
@@ -67,7 +72,11 @@ class DeltaFiles(DeltaDatasink):
         return Written(files, self._table_id)
 
     def changed(self, changes: Changes) -> Written:
-        """Raises InvalidRecord for a key that the table would have as null, which equals no key."""
+        """Return the changes in the form that is committed.
+
+        Raises InvalidRecord for an empty string in a key that is also a partition column. Delta would store
+        it as null, which never matches a key.
+        """
         if names := self._partitions_of_bytes():
             raise ConfigError(
                 f"key= cannot be used for a Delta table that is partitioned by the bytes of {names[0]!r}: "
@@ -101,6 +110,6 @@ def write_delta(
     log: Log | None,
     options: dict[str, Any],
 ) -> None:
-    """See :func:`raftlog.write_delta`."""
+    """Write a Dataset to a Delta table. See :func:`raftlog.write_delta`."""
     table = DeltaLog(uri, storage_options, creation=creation)
     write_table(ds, TasksTarget(table, _files_of, creation, keyed, options), commit, log)

@@ -1,7 +1,8 @@
-"""Makes rows fit the columns of a table, without changing a value.
+"""Casts rows to the schema of a table, without changing any value.
 
-The types of micro-batches vary: a column of JSON numbers may have no fraction for an hour, or be all null.
-What can be cast without loss is cast, and columns that the table does not have are added to it first.
+The inferred types vary between micro-batches: a column of JSON numbers may have no fractions for an hour, or
+be entirely null. Columns are cast whenever that is lossless, and columns that the table lacks are added to it
+first.
 """
 
 from __future__ import annotations
@@ -21,11 +22,13 @@ Kind: TypeAlias = pa.DataType
 
 
 def fit(rows: pa.Table, target: pa.Schema) -> pa.Table:
-    """The same rows with the types of a table that lacks none of their columns (:func:`lacking`). Those that
-    are all null may be left out.
+    """Cast the rows to the table's types.
+
+    The table must already have all of the rows' columns (see :func:`lacking`), except for all-null ones,
+    which are dropped.
 
     Raises:
-        InvalidRecord: a value does not fit its column, or a required column has none.
+        InvalidRecord: A value cannot be cast losslessly, or a required column is null.
     """
     for number, field in reversed(list(enumerate(rows.schema))):
         if _known(field.type) is None and field.name not in target.names:
@@ -43,17 +46,21 @@ def fit(rows: pa.Table, target: pa.Schema) -> pa.Table:
                 f"column {field.name!r} holds {field.type}, and the table has {wanted} there: {error}"
             ) from error
         rows = rows.set_column(number, pa.field(field.name, wanted), column)
-    for field in target:  # not all who write files look, and such a file makes a table unreadable
+    # Check required columns here, because some file writers do not, and a null there makes the table
+    # unreadable.
+    for field in target:
         if not field.nullable and (field.name not in rows.column_names or rows.column(field.name).null_count):
             raise InvalidRecord(f"column {field.name!r} of the table is required, and is null in some rows")
     return rows
 
 
 def _cast(given: pa.ChunkedArray, wanted: Kind) -> pa.ChunkedArray:
-    """Cast, and raise ArrowInvalid also where pyarrow rounds."""
-    if kinds.is_integer(given.type) and kinds.is_decimal(wanted):  # it would demand room for any integer
+    """Cast a column, and raise ArrowInvalid even in the cases where pyarrow would silently round."""
+    # A direct cast would require enough precision for every possible integer, not only the actual values.
+    if kinds.is_integer(given.type) and kinds.is_decimal(wanted):
         given = given.cast(pa.decimal256(20 + wanted.scale, wanted.scale))
-    if kinds.is_float64(given.type) and _is_text(wanted):  # it would give large integers an exponent
+    # A direct cast would write large whole numbers with an exponent.
+    if kinds.is_float64(given.type) and _is_text(wanted):
         is_whole = pc.and_(pc.equal(pc.floor(given), given), pc.less_equal(pc.abs(given), float(EXACT_MAX)))
         integers = pc.if_else(is_whole, given, 0.0).cast(pa.int64())
         return pc.if_else(pc.not_equal(integers, 0), integers.cast(wanted), given.cast(wanted))
@@ -63,7 +70,10 @@ def _cast(given: pa.ChunkedArray, wanted: Kind) -> pa.ChunkedArray:
 
 
 def _on_the_way(given: Kind, wanted: Kind) -> Kind:
-    """A type with text for decimals that become floats: pyarrow's own cast does not find the nearest."""
+    """Return an intermediate type for the cast, in which decimals that become floats are strings.
+
+    pyarrow's direct cast from decimal to float does not always yield the nearest float.
+    """
     if kinds.is_struct(given) and kinds.is_struct(wanted):
         parts = {part.name: part.type for part in wanted}
         return pa.struct(
@@ -108,7 +118,7 @@ def _as_pairs(maps: pa.ChunkedArray) -> pa.ChunkedArray:
 
 
 def with_columns(rows: pa.Table, target: pa.Schema, names: Iterable[str]) -> pa.Table:
-    """The rows with nulls in those of these columns of a table that they do not have."""
+    """Append an all-null column, with the table's type, for each of ``names`` that the rows lack."""
     for name in names:
         if name not in rows.column_names:
             rows = rows.append_column(name, pa.nulls(len(rows), target.field(name).type))
@@ -116,12 +126,12 @@ def with_columns(rows: pa.Table, target: pa.Schema, names: Iterable[str]) -> pa.
 
 
 def lacking(rows: pa.Table, target: pa.Schema, widens: bool = False) -> list[pa.Field]:
-    """The columns that a table has to get or to change for these rows.
+    """Return the columns that must be added to the table, or widened, before it can hold these rows.
 
     Args:
-        rows: to write.
-        target: the table's columns.
-        widens: it can make integers longer, if values need that.
+        rows: The rows to write.
+        target: The table's schema.
+        widens: Whether the table format can widen integer columns when the values require it.
     """
     fields = additional_fields(rows.schema, target)
     for field in additional_fields(rows.schema, target, integers=True) if widens else ():
@@ -134,13 +144,16 @@ def lacking(rows: pa.Table, target: pa.Schema, widens: bool = False) -> list[pa.
 
 
 def additional_fields(schema: pa.Schema, target: pa.Schema, integers: bool = False) -> list[pa.Field]:
-    """The columns that rows of this schema have and the table has not, not entirely, or only with less
-    precision; with ``integers``, also those with shorter integers."""
+    """Return the columns of ``schema`` that the table lacks, has only some nested fields of, or has with less
+    precision.
+
+    With ``integers``, also return the columns for which the table has a narrower integer type.
+    """
     fields = []
     for field in schema:
         kind = _known(field.type)
         if kind is None:
-            continue  # nothing but nulls
+            continue  # The column has only nulls, so its type is unknown.
         if field.name not in target.names:
             fields.append(pa.field(field.name, kind))
             continue
@@ -151,7 +164,9 @@ def additional_fields(schema: pa.Schema, target: pa.Schema, integers: bool = Fal
 
 
 def _wider(present: Kind, kind: Kind, integers: bool) -> Kind:
-    """A type, with that of the table in the parts which the table covers: these are cast, and not changed."""
+    """Return ``kind``, but keep the table's type in each nested part where it suffices. Such parts are cast
+    instead.
+    """
     if _covers(present, kind, integers):
         return _known(present)
     if kinds.is_struct(kind):
@@ -166,7 +181,9 @@ def _wider(present: Kind, kind: Kind, integers: bool) -> Kind:
 
 
 def extended(target: pa.Schema, schema: pa.Schema) -> pa.Schema:
-    """Columns that keep their types, with the columns and parts of columns that others have in addition."""
+    """Return ``target`` plus the columns and nested fields that only ``schema`` has. Existing types are
+    kept.
+    """
     return pa.schema(list(_extended(pa.struct(list(target)), pa.struct(list(schema)))))
 
 
@@ -189,7 +206,7 @@ def _extended(present: Kind, kind: Kind) -> Kind:
 
 
 def _with_values(kind: Kind) -> Kind:
-    """A type without the parts that are nothing but null or ``{}``, which Parquet cannot write."""
+    """Return the type without the nested parts that are always null or ``{}``, which Parquet cannot write."""
     if kinds.is_struct(kind):
         parts = [part for part in kind if _known(part.type) is not None]
         return pa.struct(part.with_type(_with_values(part.type)) for part in parts)
@@ -201,7 +218,9 @@ def _with_values(kind: Kind) -> Kind:
 
 
 def _known(kind: Kind) -> Kind | None:
-    """A type as tables have it, without parts that are nothing but null."""
+    """Convert an Arrow type to one that table formats support, dropping all-null parts. Return None if
+    nothing is left.
+    """
     if kinds.is_null(kind):
         return None
     if kinds.is_dictionary(kind):
@@ -228,8 +247,11 @@ def _known(kind: Kind) -> Kind | None:
 
 
 def _covers(present: Kind, kind: Kind, integers: bool) -> bool:
-    """Whether a column of the table has all parts of a type, and does not round its numbers. (Other values
-    that a column cannot take raise an error when they are cast.)"""
+    """Return whether the table's type ``present`` has every nested part of ``kind``, with enough numeric
+    precision.
+
+    Other incompatibilities are not detected here. They raise an error when the values are cast.
+    """
     if kinds.is_struct(present) and kinds.is_struct(kind):
         parts = {part.name: part.type for part in present}
         return all(part.name in parts and _covers(parts[part.name], part.type, integers) for part in kind)
@@ -244,8 +266,10 @@ def _covers(present: Kind, kind: Kind, integers: bool) -> bool:
 
 
 def _changes(given: Kind, wanted: Kind) -> bool:
-    """Whether pyarrow would cast one type to the other, and make other values of them: numbers into times,
-    whose unit nobody knows, "007" into 7, and 5 into true."""
+    """Return whether pyarrow would allow this cast although it changes the meaning of the values.
+
+    Examples are a number to a time (whose unit is unknown), "007" to 7, and 5 to true.
+    """
     if kinds.is_struct(given) and kinds.is_struct(wanted):
         parts = {part.name: part.type for part in wanted}
         return any(part.name in parts and _changes(part.type, parts[part.name]) for part in given)
@@ -282,7 +306,7 @@ def _is_list(kind: Kind) -> bool:
 
 
 def _are_alike(given: Kind, wanted: Kind) -> bool:
-    """Whether a column can be written as it is."""
+    """Return whether a column of type ``given`` can be written as ``wanted`` without a cast."""
     texts = (kinds.is_string, kinds.is_large_string)
     chunks = (kinds.is_binary, kinds.is_large_binary)
     return given == wanted or any(

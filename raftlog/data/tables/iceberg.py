@@ -1,15 +1,14 @@
-"""Commits to Iceberg tables: files of rows, together with the offsets up to which they were read.
+"""Commits data files to Iceberg tables, together with the offsets up to which their rows were read.
 
-``iceberg_positions.py`` says where the offsets are kept.
+``iceberg_positions.py`` describes where the offsets are stored.
 
-Why each row is there once
-    A commit requires that the newest snapshot is still the one whose positions were compared. So of several
-    writers, and of several attempts of one whose answers were lost or late, one succeeds. The others load the
-    table again, and compare again.
+Each row is written exactly once, because a commit succeeds only if the newest snapshot is still the one whose
+offsets were checked. Among concurrent writers, or among several attempts of one writer whose responses were
+lost or late, only one succeeds. The others reload the table and check the offsets again.
 
-pyiceberg repeats refused commits by itself from 0.12 on. It would not compare the positions, and it removes
-manifests of attempts that it takes for failed, although a late one may still succeed. So each attempt is a
-transaction of its own, and what the catalog raises is hidden from pyiceberg.
+Since version 0.12, pyiceberg retries rejected commits by itself. It would not check the offsets again, and it
+deletes the manifests of attempts that it considers failed, although a delayed attempt may still succeed. Each
+attempt is therefore a separate transaction, and the catalog's errors are hidden from pyiceberg.
 """
 
 from __future__ import annotations
@@ -52,7 +51,10 @@ AnyCatalog: TypeAlias = Catalog | Mapping[str, Any] | str | None
 """A catalog, its properties, or its name in pyiceberg's configuration."""
 
 TIDY: Final = {"write.metadata.delete-after-commit.enabled": "true"}
-"""What a table gets unless it says otherwise: each commit leaves a file with all snapshots so far."""
+"""Table properties that are set unless the table already has a value for them.
+
+They delete old metadata files, because every commit writes a new one that lists all snapshots so far.
+"""
 MERGES: Final = "commit.manifest-merge.enabled"
 REFUSALS: Final = (
     exceptions.BadRequestError,
@@ -71,11 +73,11 @@ REFUSALS: Final = (
     TypeError,
     ValueError,
 )
-"""Errors that the same call would raise again."""
+"""Permanent errors, which are not retried."""
 
 
 class _Unanswered(Exception):
-    """The catalog has raised an error."""
+    """Wraps an error from the catalog, so that pyiceberg does not recognize it and retry the commit."""
 
     def __init__(self, error: Exception) -> None:
         super().__init__(str(error))
@@ -83,7 +85,7 @@ class _Unanswered(Exception):
 
 
 class _OneAttempt:
-    """A catalog whose errors pyiceberg does not know."""
+    """A catalog proxy that wraps commit errors, so that pyiceberg makes only one attempt per commit."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
@@ -100,24 +102,24 @@ class _OneAttempt:
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """Data files that are not in the table yet."""
+    """Data files that have been written but not yet committed to the table."""
 
     files: Sequence[DataFile]
     metadata: TableMetadata
-    """Of the table for which they were written, as it was then."""
+    """The table's metadata at the time when the files were written."""
     removal: Removal | None = None
-    """The rows whose place they take."""
+    """For a write with ``key=``, the existing rows that the commit replaces or deletes."""
 
 
 class IcebergTable:
-    """An Iceberg table, which its catalog has.
+    """Loads an Iceberg table from its catalog and commits to it.
 
     Args:
-        name: with its namespace, such as "shop.orders".
-        catalog: where it is.
-        attempts: how long to wait for the catalog.
-        branch: to which to commit.
-        creation: how to make it if it does not exist.
+        name: The table's name including its namespace, such as "shop.orders".
+        catalog: The catalog that holds the table.
+        attempts: Retries failed calls to the catalog.
+        branch: The branch to commit to.
+        creation: How to create the table if it does not exist.
     """
 
     def __init__(
@@ -140,16 +142,16 @@ class IcebergTable:
         return f"table {self.name}" if self.branch == MAIN else f"branch {self.branch} of table {self.name}"
 
     def load(self) -> Table:
-        """The table as it is now.
+        """Load the current version of the table.
 
         Raises:
-            ConfigError: there is no such table, or it cannot be written.
-            ConnectionLost: the catalog does not answer.
+            ConfigError: The table does not exist, or cannot be written.
+            ConnectionLost: The catalog does not respond.
         """
         return self._ask(self._load, f"load {self}", LOAD_TIMEOUT_S)
 
     def find(self) -> Table | None:
-        """As :meth:`load`. None: it is yet to be created."""
+        """Load the table as :meth:`load` does, but return None if it has yet to be created."""
         return self._ask(self._find, f"load {self}", LOAD_TIMEOUT_S)
 
     def _ask(self, attempt: Callable[[], T], what: str, seconds: float) -> T:
@@ -182,7 +184,7 @@ class IcebergTable:
         return table
 
     def positions(self, step: Step) -> Positions:
-        """How far the table is with a pipeline; see :meth:`Keeper.positions`."""
+        """Return the table's stored offsets for the pipeline of ``step``. See :meth:`Keeper.positions`."""
 
         def attempt() -> Positions:
             table = self._find()
@@ -191,21 +193,22 @@ class IcebergTable:
         return self._ask(attempt, f"load {self}", LOAD_TIMEOUT_S)
 
     def append(self, written: Written, step: Step | None) -> None:
-        """Add files to the table, in one snapshot.
+        """Add files to the table in one snapshot.
 
         Args:
-            written: the files, also none at all.
-            step: the offsets of their rows, for which the table must be where they begin. None: their rows
-                are nobody's.
+            written: The files to add. There may be none.
+            step: The offset ranges of the rows, which must start at the table's stored offsets. With None,
+                the rows belong to no pipeline and no offsets are stored.
 
         Raises:
-            StaleOffsets: it is elsewhere.
-            TransactionAborted: the table is not the one for which the files were written.
-            CommitInDoubt: the catalog does not answer, or not clearly, for minutes.
-            Busy: others have committed before each attempt, for minutes.
+            StaleOffsets: The table's offsets differ from where the rows start.
+            TransactionAborted: The table was dropped, recreated or changed incompatibly after the files were
+                written.
+            CommitInDoubt: For minutes, the catalog gave no clear response, so the outcome is unknown.
+            Busy: For minutes, every attempt lost the race to another writer.
         """
         tried: list[int] = []
-        """Ids of the snapshots that may be in the table."""
+        """The snapshot ids of the attempts so far, any of which may have been committed."""
         in_doubt = False
 
         def attempt() -> None:
@@ -225,7 +228,7 @@ class IcebergTable:
                 error = unanswered.error
             refused = isinstance(error, REFUSALS)
             if refused and self._has_any(self._load().metadata, tried, step):
-                return None  # only the answer was wrong
+                return None  # The commit succeeded although the catalog reported an error.
             in_doubt = in_doubt or not (refused or isinstance(error, exceptions.CommitFailedException))
             raise error
 
@@ -243,7 +246,7 @@ class IcebergTable:
         return Keeper(step.pipeline, self.branch, str(self))
 
     def _has_any(self, metadata: TableMetadata, tried: Sequence[int], step: Step | None) -> bool:
-        """Whether one of these snapshots is in the table, or was until it expired."""
+        """Return whether any of the ``tried`` snapshots was committed, even if it has expired since."""
         if any(metadata.snapshot_by_id(each) is not None for each in tried):
             return True
         return step is not None and self._keeper(step).newest(metadata) in tried
@@ -251,12 +254,18 @@ class IcebergTable:
     def _commit(
         self, table: Table, written: Written, positions: tuple[Keeper, Positions] | None, tried: list[int]
     ) -> None:
-        """Commit a snapshot, if there is none since this state of the table. Raises _Unanswered."""
-        if self.branch != MAIN and not table.metadata.snapshots:  # pyiceberg has branches only after that
+        """Commit a snapshot, provided that no other was committed since ``table`` was loaded.
+
+        Errors from the catalog are raised as ``_Unanswered``.
+        """
+        # pyiceberg supports branches only once the table has a snapshot, so commit an empty one first.
+        if self.branch != MAIN and not table.metadata.snapshots:
             with table.transaction() as first:
                 first.update_snapshot().fast_append().commit()
         head = head_of(table.metadata, self.branch)
-        if head is not None and self.branch not in table.metadata.refs:  # pyiceberg would begin it empty
+        # Create the branch explicitly, because pyiceberg would start it empty instead of from the main
+        # branch.
+        if head is not None and self.branch not in table.metadata.refs:
             table.manage_snapshots().create_branch(head.snapshot_id, self.branch).commit()
         removed, added = ([], []) if written.removal is None else written.removal.files(table, head)
         table.catalog = _OneAttempt(table.catalog)  # type: ignore[assignment]
@@ -267,7 +276,8 @@ class IcebergTable:
         make = update.overwrite if removed else update.merge_append if merges else update.fast_append
         with make() as snapshot:
             if removed:
-                snapshot.delete_by_predicate(AlwaysTrue())  # says only in which manifests to look for them
+                # This predicate only selects the manifests in which to search for the removed files.
+                snapshot.delete_by_predicate(AlwaysTrue())
             for each in removed:
                 snapshot.delete_data_file(each)
             for each in (*written.files, *added):
@@ -280,7 +290,11 @@ class IcebergTable:
         txn.commit_transaction()
 
     def _check_same(self, metadata: TableMetadata, written: Written) -> None:
-        """Files name columns and partitions by numbers, which mean something in one table only."""
+        """Raise TransactionAborted if the table changed in a way that invalidates the written files.
+
+        Data files refer to columns and partition specs by ids, which are valid only in the table that they
+        were written for.
+        """
         then = written.metadata
         is_same = (metadata.table_uuid, metadata.default_spec_id) == (then.table_uuid, then.default_spec_id)
         if not is_same or not set(then.schema().field_ids) <= set(metadata.schema().field_ids):
@@ -291,11 +305,11 @@ class IcebergTable:
             )
 
     def add_columns(self, schema: pa.Schema) -> None:
-        """Give the table the columns that rows of a schema have in addition, or create it with them.
+        """Add the columns of ``schema`` that the table lacks, creating the table if necessary.
 
         Raises:
-            ConfigError: it cannot have such columns.
-            ConnectionLost: the catalog does not answer.
+            ConfigError: The table cannot have such columns.
+            ConnectionLost: The catalog does not respond.
         """
 
         def attempt() -> None:
@@ -325,12 +339,15 @@ def _catalog_of(given: AnyCatalog) -> Catalog:
 
 
 def _check_names(metadata: TableMetadata) -> None:
-    """Raise ValueError if files cannot have the columns: there ``a b`` is ``a_x20b``, and none is empty."""
+    """Raise ValueError if a column name is empty, or if names collide once escaped for data files.
+
+    For example, ``a b`` is stored as ``a_x20b``.
+    """
     sanitize_column_names(metadata.schema())
 
 
 def _create(catalog: Catalog, name: str, schema: pa.Schema, partition_by: Sequence[str]) -> None:
-    """Create a table, and its namespace, in one commit with its partitioning."""
+    """Create the namespace if necessary, and then create the table and its partitioning in one commit."""
     fields = [partition_field(each) for each in partition_by]
     check_partitioning([column for column, _ in fields], schema)
     catalog.create_namespace_if_not_exists(Catalog.namespace_from(name))

@@ -1,7 +1,7 @@
-"""Writes and reads the data files of an Iceberg table, with pyiceberg's parts.
+"""Writes and reads the data files of an Iceberg table, using pyiceberg's internal building blocks.
 
-Its own functions for that make an empty list or map of a null one if the items are structs, and take no
-argument by which that could be corrected.
+pyiceberg's own functions turn a null list or map into an empty one if its items are structs, and have no
+option to prevent that.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class _Projection(arrow.ArrowProjectionVisitor):
-    """Gives rows the columns of a schema, by their ids."""
+    """Projects rows onto an Iceberg schema by field id, preserving null lists and maps."""
 
     def list(self, list_type: Any, list_array: Any, value_array: Any) -> Any:
         return _with_nulls(super().list(list_type, list_array, value_array), list_array)
@@ -52,9 +52,12 @@ def _projected(batch: pa.RecordBatch, given: Schema, wanted: Schema, **options: 
 
 
 def files_with(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> list[DataFile]:
-    """Write rows that fit a table to new files, of its partitions and its size of files."""
+    """Write rows that match the table's schema to new data files, split by partition and by target file
+    size.
+    """
     schema, properties = metadata.schema(), metadata.properties
-    named = pa.schema(each.remove_metadata() for each in rows.schema)  # ids there are those of another table
+    # Drop the field metadata, because any field ids in it belong to another table.
+    named = pa.schema(each.remove_metadata() for each in rows.schema)
     given, stored = arrow.pyarrow_to_schema(named, schema.name_mapping), sanitize_column_names(schema)
     kind = FileFormat(properties.get(TableProperties.WRITE_FILE_FORMAT, "parquet"))
     model, locations = FileFormatFactory.get(kind), load_location_provider(metadata.location, properties)
@@ -84,7 +87,7 @@ def files_with(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> list[Data
 def _portions(
     rows: pa.Table, metadata: TableMetadata
 ) -> Iterator[tuple[PartitionKey | None, list[pa.RecordBatch]]]:
-    """For each file its partition and its rows."""
+    """Yield the partition key and the rows of each file to write."""
     size = metadata.properties.get(
         TableProperties.WRITE_TARGET_FILE_SIZE_BYTES, TableProperties.WRITE_TARGET_FILE_SIZE_BYTES_DEFAULT
     )
@@ -98,7 +101,7 @@ def _portions(
 
 
 def rows_in(table: Table, task: FileScanTask, schema: Schema) -> pa.Table:
-    """Some columns of the rows of a data file, without those that delete files name."""
+    """Read the columns in ``schema`` from a data file, skipping the rows that its delete files remove."""
     with table.io.new_input(task.file.file_path).open() as file:
         fragment = arrow._get_file_format(task.file.file_format).make_fragment(file)
         stored = arrow.pyarrow_to_schema(
@@ -106,7 +109,7 @@ def rows_in(table: Table, task: FileScanTask, schema: Schema) -> pa.Table:
         )
         wanted = {each.field_id for each in schema.fields}
         rows = fragment.to_table(columns=[each.name for each in stored.fields if each.field_id in wanted])
-    # a file need not have a column whose value its partition says
+    # A file may omit a column whose value is given by its partition.
     constants = arrow._get_column_projection_values(
         task.file, schema, table.schema(), table.specs().get(task.file.spec_id), stored.field_ids
     )

@@ -1,4 +1,4 @@
-"""Lets Ray's tasks write the data files of an Iceberg table."""
+"""Writes the data files of an Iceberg table in Ray tasks."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ _REFUSALS: Final = (*REFUSALS, PermissionError)
 
 
 class IcebergFiles:
-    """See :class:`~raftlog.data.tables.running.Files`.
+    """Writes Iceberg data files. Implements :class:`~raftlog.data.tables.running.Files`.
 
     Args:
-        table: for which the files are.
+        table: The table that the files are written for.
     """
 
     widens = True
@@ -48,7 +48,9 @@ class IcebergFiles:
         ]
 
     def write_rows(self, rows: pa.Table, ctx: Any) -> list[Any]:
-        """Raises ConnectionLost if the store does not answer."""
+        """Write rows to data files and return the files. Raise ConnectionLost if the store does not
+        respond.
+        """
         write = partial(files_with, rows, self._table_metadata, self._io)
         try:
             return ATTEMPTS.repeat(write, f"write files of table {self._name}", LOAD_TIMEOUT_S, _REFUSALS)
@@ -79,6 +81,6 @@ def write_iceberg(
     log: Log | None,
     options: dict[str, Any],
 ) -> None:
-    """See :func:`raftlog.write_iceberg`."""
+    """Write a Dataset to an Iceberg table. See :func:`raftlog.write_iceberg`."""
     table = IcebergTable(name, catalog, branch=branch, creation=creation)
     write_table(ds, TasksTarget(table, _files_of, creation, keyed, options), commit, log)

@@ -1,13 +1,14 @@
-"""Where an Iceberg table keeps positions, and how they are found again.
+"""Stores a pipeline's offsets (positions) in an Iceberg table, and finds them again.
 
-Each commit leaves them twice. The *snapshot* has them, so a table that is rolled back is at the offsets of
-that time. Its summary is copied by every later commit, so long ones are in the header of its manifest list,
-which is written once and goes with the snapshot. And a property of the *table* has those of the newest
-snapshot, which is gone when it expires.
+Each commit stores the offsets in two places. The *snapshot* holds them, so that rolling the table back also
+rolls the offsets back. A snapshot's summary is copied into the metadata of every later commit, so long offset
+lists go into the header of its manifest list instead, which is written once and deleted with the snapshot. In
+addition, a *table property* holds the offsets of the pipeline's newest snapshot, because that snapshot may
+expire.
 
-The pipeline's newest snapshot in the history of the branch says how far the table is. Where expiry has cut
-that history, it goes on in the table's earlier metadata files. Only when these are gone as well, nothing
-proves that the property's snapshot was not rolled back.
+The pipeline's newest snapshot in the history of the branch determines the table's offsets. If snapshot expiry
+has truncated that history, the search continues in the table's earlier metadata files. Only if those are gone
+too is there no proof that the property's snapshot was not rolled back.
 """
 
 from __future__ import annotations
@@ -37,12 +38,17 @@ logger = logging.getLogger("raftlog.data")
 
 MAIN: Final = "main"
 PROPERTY: Final = "raftlog.offsets."
-"""What the names of properties with positions begin with; the name of the group follows."""
+"""The prefix of the properties that hold a pipeline's offsets. The group's name follows it."""
 VOUCHED: Final = "raftlog.not-rolled-back."
-"""The same for the property by which somebody says that the table has the rows of a snapshot."""
+"""The prefix of the table property by which a user asserts that a snapshot was not rolled back.
+
+The group's name follows the prefix, and the value is the snapshot's id.
+"""
 SUMMARY_CHARACTERS_MAX: Final = 160
 IN_MANIFEST_LIST: Final = "manifest-list"
-"""In a summary, instead of longer positions."""
+"""The placeholder in a snapshot summary for offsets that were too long for it, and are in the manifest
+list.
+"""
 _ANOTHER_GROUP: Final = (
     "go on with another group, and with start={(topic, partition): offset} behind the last records that the "
     "table has; or with the same group and a table that is made anew"
@@ -50,27 +56,27 @@ _ANOTHER_GROUP: Final = (
 
 
 class _Kept(msgspec.Struct):
-    """The table's property."""
+    """The content of the table property that records a pipeline's newest snapshot and its offsets."""
 
     snapshot: int
     positions: msgspec.Raw
     rows: int = 0
-    """How many the table had then."""
+    """The number of rows that the table had in that snapshot."""
 
     def decoded(self) -> Positions:
-        """Its positions. Long ones are packed, into a text."""
+        """Decode the offsets, which are stored as a JSON object or, if they are long, as a packed string."""
         text = bytes(self.positions)
         return Positions.unpack(msgspec.json.decode(text)) if text[:1] == b'"' else Positions.decode(text)
 
 
 @dataclass(frozen=True, slots=True)
 class Keeper:
-    """Keeps the positions of one pipeline in one branch of a table.
+    """Stores and retrieves the offsets of one pipeline in one branch of a table.
 
     Args:
-        pipeline: the name of its group.
-        branch: of the table.
-        name: the table's, for messages.
+        pipeline: The name of the pipeline's consumer group.
+        branch: The table's branch.
+        name: The table's name, for messages.
     """
 
     pipeline: str
@@ -86,12 +92,16 @@ class Keeper:
         return self._key if self.branch == MAIN else f"raftlog.branch.{self.branch}:{self.pipeline}"
 
     def summary(self, positions: Positions) -> dict[str, str]:
-        """The properties of a snapshot that is about to be made."""
+        """Return the summary properties that record ``positions`` in a new snapshot."""
         text = positions.encode()
         return {self._key: text if len(text) <= SUMMARY_CHARACTERS_MAX else IN_MANIFEST_LIST}
 
     def keep(self, txn: Transaction, io: FileIO, snapshot_id: int, positions: Positions) -> None:
-        """Complete a snapshot that has this :meth:`summary`, before it is committed."""
+        """Store the offsets in the table property and, if they are too long for the summary, in the manifest
+        list.
+
+        Call this before committing a snapshot that was created with :meth:`summary`.
+        """
         snapshot, text = txn.table_metadata.snapshot_by_id(snapshot_id), positions.encode().encode()
         assert snapshot is not None
         if _said(snapshot, self._key) == IN_MANIFEST_LIST:
@@ -102,15 +112,16 @@ class Keeper:
         txn.set_properties({self._property: msgspec.json.encode(kept).decode()})
 
     def newest(self, metadata: TableMetadata) -> int | None:
-        """The id of the pipeline's last snapshot, also if it has expired."""
+        """Return the id of the pipeline's last snapshot, even if that snapshot has expired."""
         kept = self._kept(metadata)
         return None if kept is None else kept.snapshot
 
     def positions(self, table: Table) -> Positions:
-        """How far the table is.
+        """Return the offsets up to which the table contains the pipeline's input.
 
         Raises:
-            ConfigError: it was rolled back, or may have been, and does not say to which offsets.
+            ConfigError: The table was, or may have been, rolled back, and the matching offsets cannot be
+                determined.
         """
         kept, head = self._kept(table.metadata), head_of(table.metadata, self.branch)
         history = _History(table, looks_back=kept is not None)
@@ -135,7 +146,7 @@ class Keeper:
         return None if text is None else msgspec.json.decode(text, type=_Kept)
 
     def _of_earlier(self, table: Table, snapshot: Snapshot) -> Positions:
-        """The positions of a snapshot to which the table was rolled back."""
+        """Return the offsets of an earlier snapshot to which the table was rolled back."""
         text = _said(snapshot, self._key)
         if text != IN_MANIFEST_LIST:
             return Positions.decode(text)
@@ -151,7 +162,12 @@ class Keeper:
         )
 
     def _check_unproven(self, metadata: TableMetadata, kept: _Kept, head: Snapshot) -> None:
-        """The history does not reach back to the property's snapshot. Missing rows tell against that."""
+        """Check for signs of a rollback when the history no longer reaches the snapshot named in the table
+        property.
+
+        Raise ConfigError if the table now has fewer rows than it had then, and otherwise only log a warning.
+        The user can override the check with a table property.
+        """
         vouched = VOUCHED + self.pipeline
         if metadata.properties.get(vouched) == str(kept.snapshot):
             return
@@ -168,32 +184,33 @@ class Keeper:
 
 
 def head_of(metadata: TableMetadata, branch: str) -> Snapshot | None:
-    """The newest snapshot of a branch. One that does not exist yet begins at the main branch."""
+    """Return the newest snapshot of a branch, or of the main branch if the branch does not exist yet."""
     return metadata.snapshot_by_name(branch) or metadata.current_snapshot()
 
 
 class _History:
-    """The ancestors of a snapshot.
+    """Walks the ancestors of a snapshot.
 
     Args:
-        table: that has it.
-        looks_back: also those that only its metadata files know.
+        table: The table that contains the snapshot.
+        looks_back: Whether to include expired ancestors, which only earlier metadata files list.
     """
 
     def __init__(self, table: Table, looks_back: bool) -> None:
         self._known = {each.snapshot_id: each for each in table.metadata.snapshots}
         self._earlier = _metadata_files(table) if looks_back else iter(())
         self.is_whole = False
-        """The last one that was returned never had a parent."""
+        """True if the walk reached the table's very first snapshot, and was not cut short by expiry."""
 
     def from_on(self, snapshot: Snapshot | None) -> Iterator[Snapshot]:
-        """The snapshot, its parent, and so on."""
+        """Yield the snapshot and then its ancestors, newest first."""
         while snapshot is not None:
             yield snapshot
             snapshot = self._parent_of(snapshot.snapshot_id)
 
     def _parent_of(self, child: int) -> Snapshot | None:
-        # pyiceberg takes a parent's id away when it expires, so a snapshot without one may have had one
+        # pyiceberg clears a snapshot's parent id when the parent expires, so a snapshot without a parent may
+        # once have had one.
         while (parent := self._known[child].parent_snapshot_id) not in self._known:
             metadata = next(self._earlier, None)
             if metadata is None:
@@ -207,8 +224,10 @@ class _History:
 
 
 def _metadata_files(table: Table) -> Iterator[TableMetadata]:
-    """The table's metadata, back in time until a file is gone. A catalog may have sent only a part of the
-    first."""
+    """Yield the table's metadata files, newest first, until one is missing.
+
+    The current file is read too, because the catalog may have returned only part of it.
+    """
     earlier = [each.metadata_file for each in reversed(table.metadata.metadata_log)]
     for location in filter(None, [table.metadata_location, *earlier]):
         try:
@@ -227,7 +246,10 @@ def _rows_of(snapshot: Snapshot) -> int:
 
 
 def _add_to_header(io: FileIO, location: str, key: str, value: bytes) -> None:
-    """Add to the metadata of an Avro file: a map after its first four bytes, which begins with a count."""
+    """Add an entry to the header metadata of an Avro file.
+
+    The metadata is a map that follows the four magic bytes and begins with its number of entries.
+    """
     with io.new_input(location).open() as file:
         decoder = StreamingBinaryDecoder(file)
         magic, count = decoder.read(len(MAGIC)), decoder.read_int()

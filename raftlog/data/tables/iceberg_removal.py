@@ -1,4 +1,6 @@
-"""Takes the rows of some keys out of an Iceberg table, by writing their files anew without them."""
+"""Removes rows from an Iceberg table by key, by rewriting the affected data files without them
+(copy-on-write).
+"""
 
 from __future__ import annotations
 
@@ -18,19 +20,27 @@ if TYPE_CHECKING:
 
 
 class Removal:
-    """The rows of some keys. Each attempt to commit asks anew, because others may have changed the table.
+    """Finds and rewrites the data files that contain any of the given keys.
+
+    Each commit attempt calls :meth:`files` again, because other writers may have changed the table.
 
     Args:
-        keys: with the table's types.
+        keys: The keys to remove, with the table's types.
     """
 
     def __init__(self, keys: pa.Table) -> None:
         self._keys = keys
         self._rest: dict[tuple[str, ...], list[DataFile] | None] = {}
-        """A data file and its delete files -> files with its other rows; None: it has none of the keys."""
+        """A cache of rewrites, keyed by the paths of a data file and its delete files.
+
+        The value lists the new files with the remaining rows, or is None if the file contains none of the
+        keys.
+        """
 
     def files(self, table: Table, head: Snapshot | None) -> tuple[list[DataFile], list[DataFile]]:
-        """The files of a snapshot that have such rows, and new ones to take their place."""
+        """Return the files in the snapshot ``head`` that contain any of the keys, and the new files that
+        replace them.
+        """
         removed: list[DataFile] = []
         added: list[DataFile] = []
         if head is None:
@@ -45,7 +55,9 @@ class Removal:
         return removed, added
 
     def _bounds(self) -> Any:
-        """A filter by which most files that have none of the keys are not opened."""
+        """Return a min/max filter on the key columns, which lets the scan skip most files that have none of
+        the keys.
+        """
         bounds: list[Any] = []
         for name, column in zip(self._keys.column_names, self._keys.columns, strict=True):
             low, high = pc.min_max(column).as_py().values() if _has_literals(column.type) else (None, None)

@@ -1,13 +1,13 @@
-"""Folders of Parquet files with manifests, which say which files count.
+"""Folders of Parquet files, with manifests that list the committed files.
 
 ::
 
     orders/lake/3f….parquet                             rows of pipeline "lake"
     orders/_raftlog/lake/00000000000000000017.json      the files of its batch 17, and its offsets after that
 
-A store creates a manifest only if there is none of that name, so of several writers one has batch 17. A file
-that is in no manifest was left by a writer that died or lost. Who reads the folder without its manifests
-finds such rows too: the format has nothing to prevent that.
+The store creates a manifest only if none with that name exists, so only one of several concurrent writers
+commits batch 17. A file that no manifest lists was left behind by a writer that died or lost the race.
+Readers that ignore the manifests also see the rows of such files, which plain Parquet cannot prevent.
 """
 
 from __future__ import annotations
@@ -36,42 +36,44 @@ from raftlog.record.frame import Buffer
 T = TypeVar("T")
 
 MANIFESTS: Final = "_raftlog"
-"""The folder of manifests. Most readers pass over names that begin like this."""
+"""The name of the manifest folder. Most Parquet readers skip names that begin with an underscore."""
 NOBODY: Final = "-"
-"""Instead of a pipeline, for rows without one."""
+"""The folder name for rows that belong to no pipeline."""
 SUMMARY_EVERY: Final = 100
-"""Every so many manifests, one has the files of all before it, so that readers need no older ones."""
+"""Once per this many manifests, a manifest also lists all earlier files, so that readers can skip older
+manifests.
+"""
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """A batch."""
+    """Records one committed batch: its files and the resulting offsets."""
 
     mark: str
-    """Tells it from those of other writers."""
+    """A unique id of the write, by which a writer recognizes its own manifest after a lost response."""
     files: list[str]
     positions: str
-    """How far the folder is with the pipeline; see :meth:`Positions.encode`."""
+    """The pipeline's offsets after this batch, as encoded by :meth:`Positions.encode`."""
     earlier: list[str] | None = None
-    """In every :data:`SUMMARY_EVERY`-th manifest, the files of all batches before."""
+    """The files of all earlier batches. This is set only in every :data:`SUMMARY_EVERY`-th manifest."""
     columns: bytes | None = None
-    """Arrow's serialized schema of the columns that the files have so far."""
+    """The serialized Arrow schema of all columns that the files have so far."""
 
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """Data files that are in no manifest yet."""
+    """Data files that have been written but are not in a manifest yet."""
 
     files: Sequence[str]
     columns: pa.Schema | None = None
-    """Of these files and the earlier ones."""
+    """The combined schema of these files and the earlier ones."""
 
 
 class ParquetFolder:
     """A folder of Parquet files.
 
     Args:
-        path: of the folder, or a URL such as ``s3://bucket/orders``.
-        attempts: how long to wait for the store.
+        path: The folder's path, or a URL such as ``s3://bucket/orders``.
+        attempts: Retries failed calls to the store.
     """
 
     def __init__(self, path: str, attempts: Attempts = ATTEMPTS) -> None:
@@ -83,19 +85,21 @@ class ParquetFolder:
         return f"folder {self._bucket.url}"
 
     def positions(self, step: Step) -> Positions:
-        """How far the folder is with a pipeline.
+        """Return the folder's stored offsets for the pipeline of ``step``.
 
         Raises:
-            ConnectionLost: the store does not answer.
+            ConnectionLost: The store does not respond.
         """
         return self._ask(lambda: self._newest(_folder_of(step)))[1]
 
     def columns(self, pipeline: str | None) -> pa.Schema | None:
-        """The columns of a pipeline's files so far, or of another one's if it has none. None: there are no
-        files.
+        """Return the schema of the pipeline's files so far, or that of another pipeline's files if it has
+        none.
+
+        Return None if the folder has no files at all.
 
         Raises:
-            ConnectionLost: the store does not answer.
+            ConnectionLost: The store does not respond.
         """
 
         def find() -> pa.Schema | None:
@@ -105,28 +109,29 @@ class ParquetFolder:
             folder, number = _split(names[-1])[0], int(Path(names[-1]).stem)
             if (columns := self._read(folder, number, number)[0].columns) is not None:
                 return pa.ipc.read_schema(pa.py_buffer(columns))
-            for name in self._files_of(folder, number)[-1:]:  # earlier releases did not note them
+            # Older releases did not store the schema in the manifest, so read it from the last file.
+            for name in self._files_of(folder, number)[-1:]:
                 return pyarrow.parquet.read_schema(pa.BufferReader(io_thread().call(self._bucket.read(name))))
             return None
 
         return self._ask(find)
 
     def append(self, written: Written, step: Step | None) -> None:
-        """Add files to the folder, in one manifest.
+        """Commit files to the folder in one manifest.
 
         Args:
-            written: the files, also none at all.
-            step: the offsets of their rows, for which the folder must be where they begin. None: their rows
-                are nobody's.
+            written: The files to add. There may be none.
+            step: The offset ranges of the rows, which must start at the folder's stored offsets. With None,
+                the rows belong to no pipeline and no offsets are stored.
 
         Raises:
-            StaleOffsets: it is elsewhere.
-            CommitInDoubt: the store does not answer for minutes.
-            Busy: others have committed before each attempt, for minutes.
+            StaleOffsets: The folder's offsets differ from where the rows start.
+            CommitInDoubt: The store did not respond for minutes, so the outcome is unknown.
+            Busy: For minutes, every attempt lost the race to another writer.
         """
         mark, folder = uuid4().hex, _folder_of(step)
         tried: list[int] = []
-        """The numbers that the attempts had."""
+        """The manifest number that each attempt tried to create."""
         in_doubt = False
 
         def attempt() -> None:
@@ -161,16 +166,16 @@ class ParquetFolder:
             raise Busy(f"{self}: nothing could be committed ({gave_up})") from gave_up
 
     def write(self, pipeline: str | None, data: Buffer) -> str:
-        """Write a file that is in no manifest yet. Returns its name."""
+        """Write a data file without committing it, and return its name."""
         name = f"{_folder_name(pipeline)}/{uuid4().hex}.parquet"
         io_thread().call(self._bucket.put(name, data))
         return name
 
     def files(self) -> list[str]:
-        """Paths or URLs of the files that are in manifests, by pipeline and in the order of their batches.
+        """Return the paths or URLs of all committed files, grouped by pipeline and in batch order.
 
         Raises:
-            ConnectionLost: the store does not answer.
+            ConnectionLost: The store does not respond.
         """
         names = self._ask(lambda: self._list(MANIFESTS))
         newest = {folder: int(Path(name).stem) for folder, name in (_split(each) for each in names)}
@@ -187,7 +192,7 @@ class ParquetFolder:
             raise ConnectionLost(f"the store of {self} does not answer ({gave_up})") from gave_up
 
     def _newest(self, folder: str) -> tuple[int, Positions]:
-        """The newest manifest's number, or 0, and how far the folder is."""
+        """Return the number of the newest manifest (0 if there is none), and the offsets that it records."""
         names = self._list(f"{MANIFESTS}/{folder}")
         if not names:
             return 0, Positions()
@@ -196,7 +201,7 @@ class ParquetFolder:
         return number, Positions.decode(manifest.positions)
 
     def _files_of(self, folder: str, newest: int) -> list[str]:
-        """The files of all batches up to a number."""
+        """Return the files of all batches up to and including number ``newest``."""
         first = max(newest - newest % SUMMARY_EVERY, 1)
         manifests = self._read(folder, first, newest)
         earlier = manifests[0].earlier or [] if manifests else []
@@ -223,7 +228,9 @@ def _folder_of(step: Step | None) -> str:
 
 
 def _folder_name(pipeline: str | None) -> str:
-    """The name of a pipeline's folders, which readers of files have no trouble with."""
+    """Return the folder name for a pipeline. Names that could confuse Parquet readers are replaced by a
+    hash.
+    """
     if pipeline is None:
         return NOBODY
     is_plain = re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", pipeline)
@@ -235,11 +242,11 @@ def _manifest(folder: str, number: int) -> str:
 
 
 def _split(name: str) -> tuple[str, str]:
-    """The folder and the rest of a manifest's name."""
+    """Split a manifest's path into its pipeline folder and its file name."""
     _, folder, rest = name.split("/")
     return folder, rest
 
 
 def parquet_files(path: str) -> list[str]:
-    """See :func:`raftlog.parquet_files`."""
+    """Return the committed files of a Parquet folder. See :func:`raftlog.parquet_files`."""
     return ParquetFolder(path).files()

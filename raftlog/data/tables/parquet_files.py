@@ -1,4 +1,6 @@
-"""Lets Ray's tasks write Parquet files, each as a whole, so that none is there in part."""
+"""Writes Parquet files in Ray tasks. Each file is uploaded whole, so that readers never see a partial
+file.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +28,16 @@ if TYPE_CHECKING:
 
 
 class FilesOfTasks(Datasink[dict[str, pa.Schema]]):
-    """Each block becomes a file. Files can be read together only if a column has one type in all of them.
+    """The Ray datasink that writes each block as one Parquet file.
+
+    Blocks are cast to the folder's schema, because files can be read together only if each column has the
+    same type in all of them.
 
     Args:
-        url: of the folder.
-        pipeline: the name of the group whose rows they are.
-        columns: of the files so far.
-        origin: what the rows were read as.
+        url: The folder's URL.
+        pipeline: The name of the consumer group that the rows were read for.
+        columns: The schema of the existing files.
+        origin: Describes how the rows were read.
     """
 
     def __init__(self, url: str, pipeline: str | None, columns: pa.Schema, origin: Origin) -> None:
@@ -43,10 +48,10 @@ class FilesOfTasks(Datasink[dict[str, pa.Schema]]):
         self.files: dict[str, pa.Schema] = {}
 
     def write(self, blocks: Iterable[Any], ctx: Any) -> dict[str, pa.Schema]:
-        """What a task does: write its rows. Returns the names of their files, and the columns of each.
+        """Write the blocks of one task, and return the schema of each new file by file name.
 
         Raises:
-            InvalidRecord: see :func:`fit`.
+            InvalidRecord: See :func:`fit`.
         """
         folder = ParquetFolder(self._url)
         files = {}
@@ -57,25 +62,28 @@ class FilesOfTasks(Datasink[dict[str, pa.Schema]]):
                 rows = rows.cast(columns)
             buffer = pa.BufferOutputStream()
             pyarrow.parquet.write_table(rows, buffer)
-            data = memoryview(buffer.getvalue()).cast("B")  # pyarrow's are signed, which obstore refuses
+            # pyarrow's buffers hold signed bytes, which obstore rejects.
+            data = memoryview(buffer.getvalue()).cast("B")
             files[folder.write(self._pipeline, data)] = columns
         return files
 
     def on_write_complete(self, write_result: Any) -> None:
-        """Keep the files of all tasks. Ray passes one result of each, however often it has run."""
+        """Collect the files of all tasks. Ray passes exactly one result per task, even if the task was
+        retried.
+        """
         self.files = {
             name: each for task in write_result.write_returns if task for name, each in task.items()
         }
 
 
 class ParquetTarget:
-    """A folder to which tasks write. See :class:`~raftlog.data.tables.writing.Target`.
+    """A Parquet folder as a write target. Implements :class:`~raftlog.data.tables.writing.Target`.
 
     Args:
-        folder: commits what they have written.
-        pipeline: the name of the group whose rows they are.
-        first: the columns with which a folder without files begins.
-        options: of ``Dataset.write_datasink``.
+        folder: Commits what the tasks have written.
+        pipeline: The name of the consumer group that the rows were read for.
+        first: The initial schema, which is used if the folder has no files yet.
+        options: Options for ``Dataset.write_datasink``.
     """
 
     def __init__(
@@ -93,7 +101,9 @@ class ParquetTarget:
         return self._folder.positions(step)
 
     def write(self, ds: ray.data.Dataset) -> Written:
-        """Run a Dataset; once more if its blocks have a new column with different types."""
+        """Run the Dataset and write its files. Run it again if its blocks disagree on the type of a new
+        column.
+        """
         columns = extended(pa.schema([]), self._folder.columns(self._pipeline) or self._first)
         origin = prepare_for_table(ds, columns or None)
         while True:
@@ -120,7 +130,7 @@ def write_parquet(
     log: Log | None = None,
     **options: Any,
 ) -> None:
-    """See :func:`raftlog.write_parquet`."""
+    """Write a Dataset to a folder of Parquet files. See :func:`raftlog.write_parquet`."""
     if unknown := options.keys() & {"key", "delete", "changes", "partition_by", "branch"}:
         raise ConfigError(f"{min(unknown)}= is for tables: write_parquet only adds files to a folder")
     if not isinstance(create, pa.Schema | None):

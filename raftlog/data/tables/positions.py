@@ -1,6 +1,6 @@
-"""Up to which offsets a table has the records of topics, and what a write adds to that.
+"""The offsets up to which a table contains the records of topics, and how a write advances them.
 
-Partitions are named by the id of their topic, so a topic that was deleted and created again begins anew.
+Partitions are identified by topic id, so a topic that was deleted and recreated starts afresh.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from raftlog.errors import StaleOffsets
 
 
 class Place(NamedTuple):
-    """A partition."""
+    """Identifies a partition by topic id and partition number."""
 
     topic_id: str
-    """In hexadecimal."""
+    """The topic's id in hexadecimal."""
     partition: int
 
 
@@ -32,23 +32,26 @@ class _Topic(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class Positions:
-    """How far a table is with a pipeline."""
+    """The offsets up to which a table contains a pipeline's input."""
 
     offsets: Mapping[Place, int] = field(default_factory=dict)
-    """The offset after the last record that it has, for each partition."""
+    """For each partition, the offset after the last record that the table contains."""
     topics: Mapping[str, str] = field(default_factory=dict)
     """The topics' names by id."""
 
     def encode(self) -> str:
-        """As JSON: ``{"<topic id>": {"topic": "orders", "offsets": {"0": 17}}}``."""
+        """Encode the positions as JSON: ``{"<topic id>": {"topic": "orders", "offsets": {"0": 17}}}``."""
         found = {topic_id: _Topic(name, {}) for topic_id, name in sorted(self.topics.items())}
         for place, offset in sorted(self.offsets.items()):
             found[place.topic_id].offsets[place.partition] = offset
         return msgspec.json.encode(found).decode()
 
     def pack(self) -> str:
-        """Shorter, for many partitions: Base64 of zlib of ``{"<topic id>": ["orders", partitions,
-        offsets]}``, where each number of the two lists is the difference to the one before."""
+        """Encode the positions compactly, for topics with many partitions.
+
+        The result is the Base64 of zlib-compressed ``{"<topic id>": ["orders", partitions, offsets]}``, where
+        both lists are delta-encoded.
+        """
         found = {}
         for topic_id, name in sorted(self.topics.items()):
             pairs = sorted(
@@ -60,7 +63,7 @@ class Positions:
 
     @classmethod
     def unpack(cls, text: str) -> Positions:
-        """What :meth:`pack` has written."""
+        """Decode the output of :meth:`pack`."""
         data = zlib.decompress(b64decode(text))
         found = msgspec.json.decode(data, type=dict[str, tuple[str, list[int], list[int]]])
         return cls(
@@ -74,7 +77,7 @@ class Positions:
 
     @classmethod
     def decode(cls, text: str | bytes) -> Positions:
-        """What :meth:`encode` has written."""
+        """Decode the output of :meth:`encode`."""
         found = msgspec.json.decode(text, type=dict[str, _Topic])
         return cls(
             {
@@ -88,24 +91,25 @@ class Positions:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The offsets that a write reads, by which it brings a pipeline forward."""
+    """The offset ranges that one write adds to a table."""
 
     pipeline: str
-    """The name of its group."""
+    """The name of the pipeline's consumer group."""
     topics: Mapping[str, str]
     """The topics' names by id."""
     starts: Mapping[Place, int]
-    """Without partitions for which it is not known where the rows begin."""
+    """The offsets at which the rows start. Partitions whose start is unknown are omitted."""
     ends: Mapping[Place, int]
 
     def check(self, stored: Positions, table: str, in_doubt: bool = False) -> None:
-        """Raise StaleOffsets unless the rows begin where the table ends. In partitions that the table does
-        not know they may begin anywhere.
+        """Raise StaleOffsets unless the rows start exactly at the table's stored offsets.
+
+        In partitions for which the table has no offset, the rows may start anywhere.
 
         Args:
-            stored: how far the table is.
-            table: its name, for the message.
-            in_doubt: an earlier attempt to commit these rows may have succeeded.
+            stored: The table's current offsets.
+            table: The table's name, for the error message.
+            in_doubt: True if an earlier attempt to commit these rows may have succeeded.
         """
         for place, end in self.ends.items():
             position, start = stored.offsets.get(place), self.starts.get(place)
@@ -119,7 +123,9 @@ class Step:
             )
 
     def after(self, stored: Positions) -> Positions:
-        """How far the table is when it has the rows. Topics whose name another one has now are left out."""
+        """Return the table's offsets after this write. Offsets of deleted topics whose name was reused are
+        dropped.
+        """
         names = set(self.topics.values())
         kept = {
             each: name for each, name in stored.topics.items() if name not in names or each in self.topics

@@ -1,4 +1,6 @@
-"""Tables whose files Ray's tasks write."""
+"""Runs a Dataset so that Ray tasks write a table's data files, adding missing columns to the table as
+needed.
+"""
 
 from __future__ import annotations
 
@@ -35,41 +37,46 @@ logger = logging.getLogger("raftlog.data")
 
 
 def tables_of(blocks: Iterable[Any]) -> Iterator[pa.Table]:
-    """The rows of Ray's blocks, as far as there are any. Lists that went through numpy are lists again.
+    """Yield each non-empty Ray block as an Arrow table, with Ray's tensor columns converted back to lists.
 
     Raises:
-        InvalidRecord: a column has Python objects.
+        InvalidRecord: A column holds Python objects that Arrow cannot represent.
     """
     for block in blocks:
         rows = BlockAccessor.for_block(block).to_arrow()
         if not rows.num_rows:
             continue
         for number, column in enumerate(rows.schema):
-            if isinstance(column.type, pa.ExtensionType):  # Ray's own
+            if isinstance(column.type, pa.ExtensionType):  # The column has one of Ray's extension types.
                 rows = rows.set_column(number, column.name, plain_column(rows, column.name))
         yield rows
 
 
 class Files(Protocol[W_co]):
-    """Writes files for a table as it was when this was made. Tasks get a copy."""
+    """Writes data files for a table, using the schema that the table had when this object was created.
+
+    Each task gets a copy.
+    """
 
     columns: pa.Schema
     partition_columns: list[str]
     widens: bool
-    """Whether the format can make integers and floats longer."""
+    """Whether the table format can widen integer and float columns."""
 
     def write_rows(self, rows: pa.Table, ctx: Any) -> list[Any]:
-        """Write rows that fit, in a task. Returns their files."""
+        """Write rows that already match the table's schema, and return the new files. This runs in a Ray
+        task.
+        """
 
     def written(self, files: list[Any]) -> W_co:
-        """What there is to commit for the files of all tasks."""
+        """Return the object to commit for the files of all tasks."""
 
     def changed(self, changes: Changes) -> W_co:
-        """What there is to commit for changes."""
+        """Return the object to commit for a set of upserts and deletes."""
 
 
 class Table(Protocol[W_contra]):
-    """A table of some format, which knows nothing of Ray."""
+    """The operations on a table of any format that do not depend on Ray."""
 
     def positions(self, step: Step) -> Positions: ...
     def append(self, written: W_contra, step: Step | None) -> None: ...
@@ -78,22 +85,24 @@ class Table(Protocol[W_contra]):
 
 @dataclass(slots=True)
 class _Result:
-    """Of a task, or of all."""
+    """The result of one write task, or the combined result of all of them."""
 
     files: list[Any] = field(default_factory=list)
     changes: list[Changes] = field(default_factory=list)
     lacking: list[pa.Field] = field(default_factory=list)
-    """Columns that the table has to get. If there are any, the rest does not count."""
+    """The columns that must be added to the table. If there are any, the written files and changes are
+    discarded.
+    """
     has_rows: bool = False
 
 
 class _Sink(Datasink[_Result]):
-    """What tasks do with their rows.
+    """The Ray datasink whose tasks turn rows into data files, or into upserts and deletes.
 
     Args:
-        files: None: there is no table yet.
-        keyed: None: rows are appended.
-        origin: what they were read as.
+        files: Writes the data files, or is None if the table does not exist yet.
+        keyed: How rows upsert and delete by key, or None to append them.
+        origin: Describes how the rows were read.
     """
 
     def __init__(self, files: Files[Any] | None, keyed: Keyed | None, origin: Origin) -> None:
@@ -102,7 +111,8 @@ class _Sink(Datasink[_Result]):
         self._keyed = keyed
         self._columns = pa.schema([]) if files is None else files.columns
         if files is None and keyed is not None and RECORD_KEY in keyed.key:
-            self._names = pa.schema({RECORD_KEY: pa.null()})  # as they will be when it exists
+            # Name the columns as they will be named once the table exists with its ``_key`` column.
+            self._names = pa.schema({RECORD_KEY: pa.null()})
         else:
             self._names = self._columns
         self.result = _Result()
@@ -111,7 +121,7 @@ class _Sink(Datasink[_Result]):
         return "Table"
 
     def foreseen(self) -> list[pa.Field]:
-        """The columns that the table lacks, as far as that is known before the Dataset runs."""
+        """Return the columns that the table lacks, as far as they are known before the Dataset runs."""
         origin, keyed = self._origin, self._keyed
         if not origin.is_direct or origin.schema is None or (keyed is not None and keyed.is_debezium):
             return []
@@ -119,7 +129,9 @@ class _Sink(Datasink[_Result]):
         return lacking(rows if keyed is None else keyed.stored(rows, added), self._columns)
 
     def _named(self, rows: pa.Table) -> tuple[pa.Table, list[str]]:
-        """Rows with the names that the table has for them, and the columns that are not for the table."""
+        """Return the rows with the table's column names, and the names of the helper columns that are not to
+        be stored.
+        """
         extra = [name for name in self._origin.added if name in rows.column_names]
         named = self._origin.for_table(rows.drop_columns(extra), self._names)
         added = [name for name in extra if name not in named.column_names]
@@ -128,10 +140,13 @@ class _Sink(Datasink[_Result]):
         return named, added
 
     def write(self, blocks: Iterable[Any], ctx: Any) -> _Result:
-        """Columns that are lacking are a result, because Ray reports an exception as a crash.
+        """Process the blocks of one task.
+
+        Missing columns are reported in the result instead of raised, because Ray reports an exception as a
+        crash.
 
         Raises:
-            InvalidRecord: see :func:`fit`.
+            InvalidRecord: See :func:`fit`.
         """
         result, files, columns = _Result(), self._files, self._columns
         for rows, added in map(self._named, tables_of(blocks)):
@@ -140,7 +155,7 @@ class _Sink(Datasink[_Result]):
                 rows, deletes = self._keyed.split(rows, added, columns)
                 kept = rows.filter(~deletes) if deletes.any() else rows
                 if not len(kept) and not (len(rows) and set(self._keyed.key) <= set(columns.names)):
-                    continue  # nothing to write, and nothing that could be deleted
+                    continue  # There is nothing to write, and nothing that could be deleted.
             result.has_rows = True
             found = lacking(kept, columns, files is not None and files.widens) if len(kept) else []
             result.lacking += [each for each in found if each not in result.lacking]
@@ -154,7 +169,9 @@ class _Sink(Datasink[_Result]):
         return result
 
     def on_write_complete(self, write_result: Any) -> None:
-        """Keep the results of all tasks. Ray passes one of each, however often it has run."""
+        """Combine the results of all tasks. Ray passes exactly one result per task, even if the task was
+        retried.
+        """
         for each in filter(None, write_result.write_returns):
             self.result.files += each.files
             self.result.changes += each.changes
@@ -163,14 +180,16 @@ class _Sink(Datasink[_Result]):
 
 
 class TasksTarget(Generic[W]):
-    """A table to which tasks write. See :class:`~raftlog.data.tables.writing.Target`.
+    """A write target whose data files are written by Ray tasks. Implements
+    :class:`~raftlog.data.tables.writing.Target`.
 
     Args:
-        table: commits what they have written.
-        files_of: returns what writes files for the table as it is now; None: it is yet to be created.
-        creation: how that is done.
-        keyed: how rows replace and delete others. None: they are appended.
-        options: of ``Dataset.write_datasink``.
+        table: Commits what the tasks have written.
+        files_of: Returns a file writer for the table's current version, or None if the table has yet to be
+            created.
+        creation: How to create the table.
+        keyed: How rows upsert and delete by key, or None to append them.
+        options: Options for ``Dataset.write_datasink``.
     """
 
     def __init__(
@@ -194,12 +213,16 @@ class TasksTarget(Generic[W]):
         return self._table.positions(step)
 
     def write(self, ds: ray.data.Dataset) -> W | Unmade:
-        """Run a Dataset until the table has all columns of its rows. Often only the rows show them, so new
-        columns cost a run."""
+        """Run the Dataset and write its files. If the rows have new columns, add them to the table and run
+        again.
+
+        New columns often show up only in the rows themselves, in which case they cost one extra run.
+        """
         added: list[pa.Schema] = []
         while True:
             files = self._files_of(self._table)
-            if files is None and self._creation.schema:  # before the rows are read, since it says their types
+            # Create the table before reading the rows, because its schema determines their types.
+            if files is None and self._creation.schema:
                 self._add(pa.schema([]), added)
                 continue
             sink = _Sink(files, self._keyed, self._prepare(ds, files))
@@ -219,7 +242,9 @@ class TasksTarget(Generic[W]):
                 )
 
     def _prepare(self, ds: ray.data.Dataset, files: Files[W] | None) -> Origin:
-        """Let the Dataset read with the table's types, and what changes need of records."""
+        """Configure the Dataset's reads to use the table's types, and to include the record attributes that
+        upserts need.
+        """
         keyed = self._keyed
         needed = () if keyed is None else keyed.record_columns
         exact = [*self._creation.partition_columns, *(() if keyed is None else keyed.exact)]
@@ -241,7 +266,11 @@ class TasksTarget(Generic[W]):
 
 
 def _needed(rows: pa.Table, table: pa.Schema, partition_columns: Sequence[str]) -> list[str]:
-    """The columns that files need. One without any column of its own would have no rows."""
+    """Return the columns that every data file must be given, even if they are all null.
+
+    These are the partition columns, plus one stored column if the rows have none, because a file without
+    columns has no rows.
+    """
     plain_first = sorted(table, key=lambda each: pa.types.is_nested(each.type))
     stored = [each.name for each in plain_first if each.name not in partition_columns]
     return [*partition_columns, *(stored[:1] if set(stored).isdisjoint(rows.column_names) else ())]
@@ -252,10 +281,10 @@ def _is_longer(old: pa.DataType, new: pa.DataType) -> bool:
 
 
 def schema_for(fields: Sequence[pa.Field]) -> pa.Schema:
-    """Columns that take the values of all blocks.
+    """Unify the fields from all blocks into one schema that can hold all of their values.
 
     Raises:
-        InvalidRecord: there is no such type.
+        InvalidRecord: A column has incompatible types in different blocks.
     """
     try:
         schemas = [pa.schema([each]) for each in dict.fromkeys(fields)]
@@ -266,7 +295,7 @@ def schema_for(fields: Sequence[pa.Field]) -> pa.Schema:
 
 @contextlib.contextmanager
 def _in_order(ds: ray.data.Dataset, is_needed: bool) -> Iterator[None]:
-    """Let the results of tasks come in the order of their rows."""
+    """If ``is_needed`` is set, make Ray return task results in row order for the duration of the block."""
     options = ds.context.execution_options
     before = options.preserve_order
     options.preserve_order = before or is_needed

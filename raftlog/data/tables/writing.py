@@ -1,13 +1,14 @@
-"""Writes a Dataset to a table and brings a pipeline forward, whatever the format.
+"""Writes a Dataset to a table of any format, and advances the pipeline's offsets.
 
-The table says where the next rows begin. A Dataset that was made for the pipeline's group begins where that
-stands, which may be elsewhere: a program may have died between the table's commit and the group's, or the
-table was rolled back. Such a Dataset is moved to where the table is, for this write only: the next table may
-be elsewhere again.
+The table's stored offsets determine where the next rows start. A Dataset that was read for the pipeline's
+group starts at the group's committed offsets, which may differ: the program may have died between the table's
+commit and the group's, or the table may have been rolled back. Such a Dataset is moved to the table's
+offsets, but only for this write, because the next table may have different offsets again.
 
-A table without offsets begins where the Dataset does. So the group does not pass a batch of a stream that
-another table may still want: that is left to the stream, when it is asked for the next one. Nobody says when
-a ``read_topic`` is done, so there a new table begins with those that have got the same Dataset before it.
+A table without offsets starts where the Dataset does. The group must therefore not advance past a stream
+batch that another table may still need. The stream advances the group itself when the next batch is
+requested. A ``read_topic`` has no such moment of completion, so there a new table starts at the same offsets
+as the tables that received the same Dataset before it.
 """
 
 from __future__ import annotations
@@ -43,36 +44,41 @@ W = TypeVar("W")
 
 @dataclass(frozen=True, slots=True)
 class Unmade:
-    """Instead of files: there is no table yet, and no value of which to make one."""
+    """The result of a write when the table does not exist yet and the Dataset has no values to derive a
+    schema from.
+    """
 
     has_rows: bool
-    """There were rows of nothing but nulls."""
+    """True if the Dataset had rows, all of which were entirely null."""
 
 
 class Target(Protocol[W]):
-    """A table. ``str()`` is its name, in messages and for its groups."""
+    """A table that a Dataset can be written to. Its ``str()`` names it in messages and in the groups' offset
+    metadata.
+    """
 
     def positions(self, step: Step) -> Positions:
-        """How far the table is with a pipeline."""
+        """Return the table's stored offsets for the pipeline of ``step``."""
 
     def write(self, ds: ray.data.Dataset) -> W:
-        """Run a Dataset and write its rows to files that no reader sees."""
+        """Run a Dataset, and write its rows to files that readers cannot see yet."""
 
     def append(self, written: W, step: Step | None) -> None:
-        """Show the files to readers, if the table is where the step begins, and bring it forward.
+        """Commit the files together with the step's end offsets, provided that the step starts at the table's
+        offsets.
 
         Raises:
-            StaleOffsets: it is elsewhere.
+            StaleOffsets: The table's offsets differ from where the step starts.
         """
 
 
 def write_table(ds: ray.data.Dataset, target: Target[Any], commit: Commit | None, log: Log | None) -> None:
-    """Write a Dataset to a table, and bring the pipeline forward that ``commit`` names.
+    """Write a Dataset to a table, and advance the offsets of the group in ``commit``.
 
     Raises:
-        StaleOffsets: the table is not where the Dataset begins. Nothing was written.
-        OffsetOutOfRange: the topic no longer has the records with which the table goes on.
-        As :meth:`Target.append`, and what the Dataset raises.
+        StaleOffsets: The Dataset does not start at the table's offsets. Nothing was written.
+        OffsetOutOfRange: The topic no longer has the records that the table needs next.
+        Also the errors of :meth:`Target.append` and of the Dataset.
     """
     sources = sources_of(ds)
     with _as_they_were(sources):
@@ -84,7 +90,9 @@ def write_table(ds: ray.data.Dataset, target: Target[Any], commit: Commit | None
 
 @contextlib.contextmanager
 def _as_they_were(sources: Sequence[TopicDatasource]) -> Iterator[None]:
-    """Undo what a write changes in them: where they begin, and the types that they decode."""
+    """Restore the sources' start offsets and decoded types on exit, because a write adapts them to its
+    table.
+    """
     states = [dict(vars(each)) for each in sources]
     try:
         yield
@@ -94,12 +102,12 @@ def _as_they_were(sources: Sequence[TopicDatasource]) -> Iterator[None]:
 
 
 class _Write:
-    """One write for a pipeline.
+    """One write of a Dataset to a table, on behalf of a pipeline's consumer group.
 
     Args:
-        offsets: of the Dataset as it was made.
-        sources: what it reads.
-        note: of its read.
+        offsets: The Dataset's offsets as it was created, before any move.
+        sources: The topic sources that the Dataset reads.
+        note: The description of the Dataset's read.
     """
 
     def __init__(
@@ -122,17 +130,19 @@ class _Write:
                 offsets.topic_ids[name.topic] = _topic_id(log, name.topic)
         self._batches = open_batches(group, offsets)
         self._is_of_group = bool(self._movable or self._batches or note.group == group)
-        """The Dataset was not told where to begin."""
+        """True if the Dataset starts at the group's committed offsets, rather than at an explicit
+        ``start``.
+        """
         self._siblings = tables_of_read(group, note.id) if self._is_of_group and not self._batches else {}
         self._followed = followed_by(log, group, list(offsets))
         stored = target.positions(self._step_of(offsets)).offsets
         self._stored = {name: stored[place] for name in offsets if (place := self._place(name)) in stored}
         self._begins = self._origins() | self._stored or self._beside_siblings()
-        """Where the rows have to begin, as far as that is known."""
+        """The offsets at which the rows must start for this table, for the partitions where that is known."""
         self._passed = self._pass_what_is_gone()
 
     def run(self, ds: ray.data.Dataset) -> None:
-        """See :func:`write_table`."""
+        """Perform the write. See :func:`write_table`."""
         given, begins = self._given, self._begins
         if self._batches and self._has_nothing_for_table():
             self._tell_streams(begins)
@@ -141,7 +151,9 @@ class _Write:
         step = self._step_of(offsets)
         try:
             step.check(Positions({self._place(name): at for name, at in begins.items()}), str(self._target))
-        except StaleOffsets as stale:  # the group is elsewhere, and so would be the next run
+        # The group's offsets differ from the table's. Correct them, or the next run would fail in the same
+        # way.
+        except StaleOffsets as stale:
             behind = {name: min(at, given.starts.get(name, at)) for name, at in begins.items()}
             self._tell_streams(begins)
             self._follow(behind if self._batches else begins, begins)
@@ -157,9 +169,12 @@ class _Write:
         if step.starts != step.ends:
             written = self._target.write(ds)
             if self._batches and given.starts.keys() - self._followed.keys():
-                self._follow(given.starts, offsets.starts)  # the next run might begin at another "latest"
+                # Commit the start offsets first. Otherwise, after a crash, the next run might resolve
+                # "latest" to a later offset.
+                self._follow(given.starts, offsets.starts)
             self._target.append(written, step)
-            if written == Unmade(has_rows=False):  # it lacks nothing, so it may as well begin behind them
+            # There were no rows, so the future table misses nothing if it starts after these offsets.
+            if written == Unmade(has_rows=False):
                 self._begins = dict(offsets)
         self._tell_streams(offsets)
         self._siblings[self._table] = given.starts | self._origins()
@@ -168,7 +183,11 @@ class _Write:
     # -- where to begin --------------------------------------------------------------------------------------
 
     def _origins(self) -> dict[TopicPartition, int]:
-        """Where the table of this name began, unless the Dataset was told to begin somewhere."""
+        """Return the offsets at which a table with this name originally started, according to the group's
+        metadata.
+
+        Partitions in which the Dataset was given an explicit, different start are omitted.
+        """
         return {
             name: each.tables[self._table].origin
             for name, each in self._followed.items()
@@ -177,9 +196,12 @@ class _Write:
         }
 
     def _beside_siblings(self) -> dict[TopicPartition, int]:
-        """Where a new table begins if others have just got this Dataset: where they began, since a program
-        may have died between them and this one. If the group has followed further tables, this may be their
-        successor, as with a table for each day, and it does not get what they have."""
+        """Return the start offsets for a new table when other tables have just received the same Dataset.
+
+        The new table starts where those tables started, because the program may have died between their
+        commits and this one. If the group has also written to further tables, the new table may be their
+        successor (as with one table per day), so it does not get the records that they have.
+        """
         begins = {}
         for name, start in self._given.starts.items() if self._siblings else ():
             tables = self._followed.get(name, Followed(start)).tables
@@ -189,11 +211,14 @@ class _Write:
         return {} if begins == self._given.starts else begins
 
     def _pass_what_is_gone(self) -> dict[Place, int]:
-        """Begin with the first records that are left where the table's next ones are gone, if somebody has
-        set the group there. Returns where the table is in these partitions.
+        """Skip records that the table needs but the topic no longer has, provided that the user has reset the
+        group.
+
+        Return the table's stored offset for each partition in which records were skipped.
 
         Raises:
-            OffsetOutOfRange: nobody has.
+            OffsetOutOfRange: Records are missing, and the group was not reset to the earliest remaining
+                offset.
         """
         starts = self._given.starts
         behind = {name: at for name, at in self._begins.items() if at < starts.get(name, at)}
@@ -220,7 +245,9 @@ class _Write:
         return passed
 
     def _has_nothing_for_table(self) -> bool:
-        """Whether the table is elsewhere, and the batch is empty or one that it has."""
+        """Return whether the batch can be skipped: the table is at other offsets, and the batch has no
+        records that it lacks.
+        """
         given, begins = self._given, self._begins
         if all(given.starts.get(name) == at for name, at in begins.items()):
             return False
@@ -229,8 +256,11 @@ class _Write:
         )
 
     def _move(self) -> Offsets:
-        """Move the Dataset to where the table is, if it was made to begin where the group is. Returns the
-        offsets that it reads now. If the table is ahead of a topic, this says so."""
+        """Move the Dataset's start to the table's offsets if it was read for the group, and return the
+        offsets that it now reads.
+
+        Log a warning if the table contains records that the topic has since lost.
+        """
         offsets = self._given
         for source in self._movable:
             read = source.offsets.starts
@@ -251,7 +281,7 @@ class _Write:
         return offsets
 
     def _warn_of_late_start(self) -> None:
-        """Say so if a new table begins behind records that others have got."""
+        """Warn if a new table starts after records that the group has already written to other tables."""
         starts = self._given.starts
         if not self._begins and any(
             extent.origin < each.offset == starts.get(name)
@@ -265,14 +295,14 @@ class _Write:
                 self._group,
             )
 
-    # -- who follows -----------------------------------------------------------------------------------------
+    # -- group offsets ---------------------------------------------------------------------------------------
 
     def _others(self) -> set[str]:
-        """The other tables that the group has followed."""
+        """Return the digests of the other tables that the group has written to."""
         return {table for each in self._followed.values() for table in each.tables} - {self._table}
 
     def _is_alone(self) -> bool:
-        """Whether this table, and no other, has got the batch before this one."""
+        """Return whether the previous batch was written to this table and to no other."""
         known = [self._followed.get(name) for name in self._given]
         return self._begins == self._given.starts and all(
             each is not None and each.tables.keys() == {self._table} for each in known
@@ -283,7 +313,7 @@ class _Write:
             batch.reached[self._table] = {**self._given.starts, **positions}
 
     def _follow(self, offsets: Mapping[TopicPartition, int], positions: Mapping[TopicPartition, int]) -> None:
-        """Commit offsets for the group, and where the table is."""
+        """Commit ``offsets`` for the group, and record the table's ``positions`` in the offset metadata."""
         rows = {}
         for name, offset in offsets.items():
             followed = self._followed.get(name, Followed(offset))
@@ -295,7 +325,7 @@ class _Write:
         _let_follow(self._log, self._group, rows)
 
     def _step_of(self, offsets: Offsets) -> Step:
-        """What a write of these offsets does."""
+        """Return the :class:`Step` that describes a write of these offsets."""
         return Step(
             self._group,
             {topic_id.hex(): name for name, topic_id in offsets.topic_ids.items()},
@@ -313,7 +343,7 @@ def _topic_id(log: Log, topic: str) -> bytes:
 
 
 def _let_follow(log: Log, group: str, offsets: Mapping[Any, tuple[int, str]]) -> None:
-    """Commit the group's offsets, by which others see its lag."""
+    """Commit the group's offsets, so that its lag is visible. A failure is only logged."""
     try:
         log.commit_offsets(group, offsets)
     except RaftlogError as error:
