@@ -1,10 +1,14 @@
 """The coordinators of consumer groups (KIP-848) and of transactions (KIP-98, KIP-890).
 
-A group or a transactional id hashes to a partition of ``__groups`` or ``__transactions``. The leader of that
-partition is its coordinator. Decisions are pure functions of the replicated state, the request and the time:
-``group_coordinator.py`` with ``group_offsets.py`` and ``assignors.py``, and ``transaction_coordinator.py``.
-Begin with the first and the last of these: their docstrings have charts of the protocols.
-``coordinator_replica.py``, ``group_replica.py`` and ``transaction_replica.py`` log the decisions and answer
-the requests. ``guests.py`` says how a group changes its protocol. ``transaction_markers.py`` sends markers to
-the partitions of a transaction, ``transaction_outcomes.py`` asks coordinators how transactions ended.
+A group or transactional id hashes to a partition of ``__groups`` or ``__transactions``, and the leader of
+that partition is its coordinator. Decisions are pure functions of the replicated state, the request and the
+time. They are made against the *staged* state, which includes the leader's uncommitted entries. Things expire
+by *log time*, the replicated clock that each log entry carries.
+
+Begin with ``group_coordinator.py`` and ``transaction_coordinator.py``, whose docstrings have charts of the
+protocols. ``group_offsets.py`` and ``assignors.py`` hold the remaining decisions about groups.
+``coordinator_replica.py``, ``group_replica.py`` and ``transaction_replica.py`` log the decisions and respond
+to the requests. ``guests.py`` explains how a group switches protocols. ``transaction_markers.py`` sends
+markers to a transaction's partitions, and ``transaction_outcomes.py`` asks coordinators how transactions
+ended.
 """

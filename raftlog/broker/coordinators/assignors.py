@@ -1,24 +1,26 @@
-"""Assignors: which member of a group should own which partition. Pure functions of subscriptions, topics and
-the previous assignment.
+"""The assignors, which decide which member of a group should own each partition.
 
-Every assignor gives every partition of a subscribed topic to exactly one of its subscribers.
+Each assignor is a pure function of the subscriptions, the topics and the previous assignment. It gives every
+partition of a subscribed topic to exactly one of the topic's subscribers.
 
 ``uniform``
-    balance first: the sum of the squares of the members' partition counts is as small as the subscriptions
-    permit. With equal subscriptions no two members differ by more than one partition. Among all such
-    assignments it chooses one that moves the fewest partitions away from their previous owners.
+    Puts balance first, by minimising the sum of the squares of the members' partition counts. With equal
+    subscriptions, no two members differ by more than one partition. Among all such assignments, it chooses
+    one that moves the fewest partitions away from their previous owners.
 ``sticky``
-    stability first: a partition stays with its owner. Only partitions without an owner are assigned, to the
+    Puts stability first, so a partition stays with its owner. Only unowned partitions are assigned, to the
     members that have the fewest. A member that would get nothing takes one from the member that has the most.
 ``range``
-    equal numbers together: each member gets consecutive partitions of every topic. Members that subscribe to
-    the same topics get the same numbers of each, which joins of topics need. Only Kafka clients ask for it.
+    Gives each member a consecutive range of every topic's partitions. Members that subscribe to the same
+    topics get the same partition numbers in each of them, which joins between topics need. Only Kafka clients
+    request this assignor.
 
-Uniform is a minimum cost flow with convex costs (Ahuja, Magnanti, Orlin: Network Flows, chapter 14): one unit
-per partition, from its topic to a member. The k-th partition of a member costs 2k - 1, multiplied by more
-than all moves together can cost, and moving a partition away from its previous owner costs 1. A flow has the
-least cost exactly when its residual graph has no negative cycle. With equal subscriptions quotas give that at
-once. Otherwise the search starts from a greedy assignment and cancels negative cycles until there are none.
+``uniform`` solves a minimum cost flow problem with convex costs (Ahuja, Magnanti, Orlin: Network Flows,
+chapter 14). Each partition is one unit of flow from its topic to a member. A member's k-th partition costs 2k
+- 1, scaled by a factor that exceeds the total cost of all possible moves. Moving a partition away from its
+previous owner costs 1. A flow has minimum cost exactly when its residual graph has no negative cycle. With
+equal subscriptions, per-member quotas give the optimum directly. Otherwise the search starts from a greedy
+assignment and cancels negative cycles until none remain.
 """
 
 from __future__ import annotations
@@ -30,22 +32,22 @@ from typing import Final, TypeAlias
 from raftlog.state.groups import Assignment, Key, assignment_of, keys_of
 
 Subscriptions: TypeAlias = Mapping[str, tuple[str, ...]]
-"""member id -> names of topics."""
+"""The names of the topics that each member subscribes to, by member id."""
 Topics: TypeAlias = Mapping[str, tuple[bytes, int]]
-"""name -> (topic id, number of partitions) of the topics that exist."""
+"""The existing topics, as name -> (topic id, number of partitions)."""
 Held: TypeAlias = Mapping[str, Assignment]
-"""member id -> its previous assignment."""
+"""Each member's previous assignment, by member id."""
 Assignor: TypeAlias = Callable[[Subscriptions, Topics, Held], dict[str, Assignment]]
 
 
 def uniform(members: Subscriptions, topics: Topics, held: Held) -> dict[str, Assignment]:
-    """The balanced assignment that moves the fewest partitions.
+    """Compute the balanced assignment that moves the fewest partitions.
 
     Args:
-        members: their subscriptions; the result has an assignment for each member.
-        topics: subscriptions to topics that are not in it are ignored.
-        held: has no partition twice. Partitions that do not exist, or to which their owner no longer
-            subscribes, are ignored.
+        members: Each member's subscription. The result has an assignment for every member.
+        topics: The existing topics. Subscriptions to other topics are ignored.
+        held: The previous assignment, which must not list a partition twice. Partitions that no longer exist,
+            or whose owner no longer subscribes to them, are ignored.
     """
     builder = _AssignmentBuilder(members, topics, held)
     if builder.is_equal:
@@ -59,7 +61,10 @@ def uniform(members: Subscriptions, topics: Topics, held: Held) -> dict[str, Ass
 
 
 def sticky(members: Subscriptions, topics: Topics, held: Held) -> dict[str, Assignment]:
-    """Moves only what is needed so that no member is without partitions. Arguments as for :func:`uniform`."""
+    """Compute an assignment that moves a partition only if a member would otherwise have none.
+
+    The arguments are as for :func:`uniform`.
+    """
     builder = _AssignmentBuilder(members, topics, held)
     builder.assign_free()
     builder.supply_idle_members()
@@ -67,7 +72,7 @@ def sticky(members: Subscriptions, topics: Topics, held: Held) -> dict[str, Assi
 
 
 def consecutive(members: Subscriptions, topics: Topics, held: Held) -> dict[str, Assignment]:
-    """The assignor "range". Arguments as for :func:`uniform`; ``held`` has no influence."""
+    """Compute the "range" assignment. The arguments are as for :func:`uniform`, but ``held`` is ignored."""
     found: dict[str, Assignment] = {name: {} for name in members}
     for name, (topic_id, count) in sorted(topics.items(), key=lambda each: each[1]):
         subscribers = sorted(member for member, subscribed in members.items() if name in subscribed)
@@ -85,8 +90,10 @@ ASSIGNORS: Final[Mapping[str, Assignor]] = {"uniform": uniform, "sticky": sticky
 
 
 class _AssignmentBuilder:
-    """An assignment under construction. Members are numbered in the order of their ids, so that equal input
-    gives equal output."""
+    """An assignment under construction.
+
+    Members are numbered in the order of their ids, which makes the result deterministic.
+    """
 
     def __init__(self, members: Subscriptions, topics: Topics, held: Held) -> None:
         self._names = sorted(members)
@@ -97,7 +104,7 @@ class _AssignmentBuilder:
         ]
         self.is_equal = all(subscribed == self._subscribed[0] for subscribed in self._subscribed)
         self._previous_owner: dict[Key, int] = {}
-        """The members that owned a partition and still subscribe to its topic."""
+        """The number of each partition's previous owner, if that member still subscribes to the topic."""
         self._assigned: list[dict[bytes, set[int]]] = []
         for number, name in enumerate(self._names):
             subscribed, assigned = self._subscribed[number], dict[bytes, set[int]]()
@@ -126,8 +133,11 @@ class _AssignmentBuilder:
     # -- equal subscriptions ---------------------------------------------------------------------------------
 
     def trim_to_quotas(self) -> None:
-        """Take partitions from members that have more than their share. The members with the most partitions
-        get the larger shares: any other choice would move at least as many."""
+        """Take partitions away from members that have more than their share.
+
+        The members with the most partitions get the larger shares, because any other choice would move at
+        least as many partitions.
+        """
         if not self._names:
             return
         wanted = sum(count for topic_id, count in self._topics if topic_id in self._subscribed[0])
@@ -140,8 +150,9 @@ class _AssignmentBuilder:
                 self._unassign((topic, max(assigned[topic])), number)
 
     def assign_free(self) -> None:
-        """Assign partitions without an owner to the subscribers with the fewest, topics with few subscribers
-        first."""
+        """Assign each unowned partition to the least loaded subscriber, starting with the least subscribed
+        topics.
+        """
         had = {
             (topic, part)
             for assigned in self._assigned
@@ -166,8 +177,7 @@ class _AssignmentBuilder:
     # -- sticky ----------------------------------------------------------------------------------------------
 
     def supply_idle_members(self) -> None:
-        """Give each member without partitions one partition of the most loaded member that has one it
-        subscribes to."""
+        """Give each idle member one partition, taken from the most loaded member that has a suitable one."""
         for number, subscribed in enumerate(self._subscribed):
             if self._load[number]:
                 continue
@@ -198,8 +208,10 @@ class _AssignmentBuilder:
         return min(self._movable(giver, taker), key=lambda key: (self._move_cost(key, giver, taker), key))
 
     def reduce_differences(self) -> None:
-        """While a member has at least two partitions more than another that could take one of them, move one.
-        This cheap step does most of the balancing."""
+        """Move partitions one by one from any member to an eligible member that has at least two fewer.
+
+        This cheap step does most of the balancing.
+        """
         count = len(self._names)
         moved = True
         while moved:
@@ -225,7 +237,7 @@ class _AssignmentBuilder:
             cycle = self._negative_cycle(move_costs, scale)
             if cycle is None:
                 return
-            # choose all partitions before moving any: the costs of the edges are those of the current flow
+            # Choose all partitions before moving any, because the edge costs refer to the current flow.
             moves = [
                 (self._cheapest_to_move(giver, taker), giver, taker)
                 for giver, taker in cycle
@@ -238,7 +250,9 @@ class _AssignmentBuilder:
                 move_costs[member] = self._move_costs(member)
 
     def _move_costs(self, giver: int) -> dict[int, int]:
-        """taker -> the least cost of moving one of the giver's partitions to it."""
+        """Return, for each possible recipient, the lowest cost of moving one of ``giver``'s partitions
+        to it.
+        """
         best: dict[int, int] = {}
         own: set[bytes] = set()
         other: set[bytes] = set()
@@ -265,10 +279,11 @@ class _AssignmentBuilder:
         return best
 
     def _negative_cycle(self, move_costs: list[dict[int, int]], scale: int) -> list[tuple[int, int]] | None:
-        """Edges (giver, taker) of a cycle of negative cost, or None (Bellman-Ford with all nodes as sources).
+        """Return the (from, to) edges of a cycle with negative cost, or None if there is none.
 
-        The node after the last member closes the paths: moving one partition of load from member u to member
-        v is the cycle node, u, …, v, node.
+        This is Bellman-Ford with all nodes as sources. One extra node, numbered after the last member, turns
+        paths into cycles: shifting one partition's load from member u to member v is the cycle extra, u, …,
+        v, extra.
         """
         node = len(self._names)
         edges: list[list[tuple[int, int]]] = [
@@ -301,7 +316,7 @@ class _AssignmentBuilder:
 
 
 def _cycle_of(parent: list[int]) -> list[tuple[int, int]] | None:
-    """A cycle in the graph of parents, which has a negative cost; None if there is none."""
+    """Return a cycle in the Bellman-Ford predecessor graph, or None. Any such cycle has a negative cost."""
     seen = [0] * len(parent)
     for start in range(len(parent)):
         at = start

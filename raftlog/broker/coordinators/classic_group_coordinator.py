@@ -1,7 +1,7 @@
-"""The decisions of a group coordinator about groups that speak Kafka's classic protocol.
+"""The group coordinator's decisions for groups that use Kafka's classic protocol.
 
-The members themselves assign the partitions. The coordinator lets them meet, chooses one as the leader, and
-passes its assignment on. ::
+In this protocol the members assign the partitions themselves. The coordinator gathers them, chooses one as
+the group leader, and distributes that leader's assignment. ::
 
                a member joins, leaves, expires, or subscribes to other topics
             .------------------------------------------------------------------.
@@ -10,20 +10,22 @@ passes its assignment on. ::
              every member sends    the leader gets all subscriptions, and
              JoinGroup, and waits  sends the assignment; the others wait
 
-- Each passage from JOINING to SYNCING is a *generation*. It is the group's epoch, so it only grows, also when
-  the group is deleted and created again. Only members of the newest generation may commit offsets.
+- Each transition from JOINING to SYNCING starts a new *generation*. The generation is the group epoch, so it
+  only grows, even if the group is deleted and recreated. Only members of the newest generation may commit
+  offsets.
 - The group is logged when JOINING ends, when the leader's assignment arrives, and when a restarted static
-  member takes its old place (KIP-345). Answers that depend on it wait until it is applied. Everything else is
-  in memory only: who is waiting, what each member knows besides the chosen protocol, and all timers.
-- A new coordinator gives each member a full session. It begins JOINING where the assignment is missing.
+  member takes its old place (KIP-345). Responses that depend on such an entry wait until it is applied.
+  Everything else is kept only in memory: the waiting requests, the protocols that each member supports
+  besides the chosen one, and all timers.
+- A new coordinator gives each member a full session timeout. Groups without an assignment restart in JOINING.
 
-Methods take ``staged``, the leader's staged state machine, and return an :class:`Outcome`. The replica logs
-its command, and then gives the answers. If the replica cannot log the command, it calls
-:meth:`ClassicGroupCoordinator.give_up`.
+The methods take ``staged``, the leader's state including uncommitted entries, and return an :class:`Outcome`.
+The replica logs the outcome's command and then sends its responses. If the replica cannot log the command, it
+calls :meth:`ClassicGroupCoordinator.give_up`.
 
-The rules are those of Apache Kafka (KIP-62, 345, 394 and 814). Two things differ. Nobody waits for a new
-member whose connection breaks before it has learned its member id. A restarted static member that subscribes
-to other topics causes a rebalance.
+The rules are those of Apache Kafka (KIP-62, 345, 394 and 814), with two differences. The group does not wait
+for a new member whose connection breaks before it has learned its member id. A restarted static member that
+subscribes to different topics triggers a rebalance.
 """
 
 from __future__ import annotations
@@ -42,22 +44,29 @@ from raftlog.names import ID_LENGTH_MAX
 from raftlog.state.groups import ClassicGroup, ClassicMember, GroupsState, PutClassicGroup
 
 FIRST_JOIN_MS: Final = 100
-"""How long an empty group waits for more members after each one that joins, so that programs which start
-together need one rebalance (Kafka: group.initial.rebalance.delay.ms)."""
+"""How long a previously empty group waits for more members after each one joins.
+
+Programs that start together then need only one rebalance (Kafka: group.initial.rebalance.delay.ms).
+"""
 
 SESSION_TIMEOUT_MIN_MS: Final = 1_000
-"""With less, a client that is slow for a moment would lose its partitions again and again. Kafka's default of
-group.min.session.timeout.ms is 6 s."""
+"""The shortest session timeout allowed. With less, a briefly slow client would keep losing its partitions.
+
+Kafka's default for group.min.session.timeout.ms is 6 s.
+"""
 
 GROUP_BYTES_MAX: Final = 4 * 1024 * 1024
-"""What the members of a group may send to each other when they join; it is logged with every generation."""
+"""The maximum total size of the metadata that a group's members send when they join.
+
+The size is limited because the metadata is logged with every generation.
+"""
 
 Waiter: TypeAlias = Hashable
-"""Stands for a request that waits for its answer."""
+"""An opaque handle for a request that is waiting for its response."""
 
 
 class Phase(Enum):
-    """What a group is doing. The values are Kafka's names."""
+    """The state of a classic group. The values are Kafka's names for the states."""
 
     EMPTY = "Empty"
     JOINING = "PreparingRebalance"
@@ -67,17 +76,17 @@ class Phase(Enum):
 
 @dataclass(frozen=True, slots=True)
 class MemberName:
-    """How a member names itself in a request."""
+    """The ids by which a member identifies itself in a request."""
 
     member_id: str
-    """Empty if it has none yet."""
+    """The id that the coordinator assigned to the member. Empty if it has none yet."""
     instance_id: str | None = None
-    """Set for static members."""
+    """The instance id of a static member, or None for a dynamic member."""
 
 
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """JoinGroup."""
+    """A Kafka JoinGroup request."""
 
     group_id: str
     name: MemberName
@@ -87,16 +96,16 @@ class JoinRequest:
     rebalance_timeout_ms: int
     protocol_type: str
     protocols: dict[str, bytes]
-    """The assignors that it knows, the preferred one first, and its subscription for each."""
+    """Maps each assignor that the member supports to its subscription, with the preferred assignor first."""
     joins_twice: bool = True
-    """The client expects to be told its member id first, and then joins with it (KIP-394)."""
+    """True if the client expects to receive its member id first, and then joins again with it (KIP-394)."""
     skips_assignment: bool = True
-    """The client understands ``Joined.skip_assignment`` (KIP-814)."""
+    """True if the client understands ``Joined.skip_assignment`` (KIP-814)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """The answer to JoinGroup."""
+    """The response to a JoinGroup request."""
 
     generation: int
     protocol_type: str
@@ -104,27 +113,27 @@ class Joined:
     leader: str
     member_id: str
     members: tuple[ClassicMember, ...] = ()
-    """For the leader: everybody, with their subscriptions."""
+    """All members with their subscriptions. Only the group leader receives these."""
     skip_assignment: bool = False
-    """The leader has taken its old place, and must not assign anything."""
+    """True if the leader is a restarted static member, which must not compute a new assignment."""
 
 
 @dataclass(frozen=True, slots=True)
 class SyncRequest:
-    """SyncGroup."""
+    """A Kafka SyncGroup request."""
 
     group_id: str
     name: MemberName
     generation: int
     assignments: dict[str, bytes]
-    """From the leader: member id -> assignment."""
+    """Each member's assignment, by member id. Only the group leader sends these."""
     protocol_type: str | None = None
     protocol: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Synced:
-    """The answer to SyncGroup."""
+    """The response to a SyncGroup request."""
 
     protocol_type: str
     protocol: str
@@ -136,7 +145,10 @@ Answer: TypeAlias = Joined | Synced | GroupRefusal | None
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What follows from a request or a timer. The answers depend on the command, if there is one."""
+    """The result of handling a request or timer: an optional command to log, and the responses to send.
+
+    If there is a command, the responses must wait until it is applied.
+    """
 
     group_id: str
     command: PutClassicGroup | None
@@ -154,21 +166,24 @@ class _Member:
     protocols: dict[str, bytes]
     assignment: bytes = b""
     deadline_ms: int = 0
-    """When its session ends, unless it waits for an answer then."""
+    """When the member's session expires, unless it is waiting for a response at that time."""
     scheduled_ms: int = 0
-    """When :meth:`ClassicGroupCoordinator.expire` looks at it next, which is not after ``deadline_ms``."""
+    """When :meth:`ClassicGroupCoordinator.expire` next checks this member. Never after ``deadline_ms``."""
     join: Waiter | None = None
-    """Its waiting JoinGroup."""
+    """The member's JoinGroup request that is waiting for a response, if any."""
     sync: Waiter | None = None
-    """Its waiting SyncGroup."""
+    """The member's SyncGroup request that is waiting for a response, if any."""
     guest_epoch: int | None = None
-    """The generation that it still names, if it was a guest when the group became classic."""
+    """The member epoch that it had in the mixed group before the group became classic again, if any.
+
+    The member keeps sending this as its generation until it rejoins.
+    """
     knows_id: bool = True
-    """False while it waits for the answer that tells it its member id."""
+    """False while the member is still waiting for the response that tells it its member id."""
 
     @property
     def size(self) -> int:
-        """Bytes that it adds to the group's command, at most."""
+        """An upper bound on the bytes that this member adds to the group's command."""
         return len(self.member_id) + len(self.client_id) + sum(map(len, self.protocols.values()))
 
     @property
@@ -178,7 +193,7 @@ class _Member:
 
 @dataclass(slots=True, eq=False)
 class _Group:
-    """A group as the coordinator has it in memory."""
+    """The coordinator's in-memory state of a classic group."""
 
     group_id: str
     generation: int = 0
@@ -187,15 +202,15 @@ class _Group:
     leader: str = ""
     phase: Phase = Phase.EMPTY
     members: dict[str, _Member] = field(default_factory=dict)
-    """By member id, in the order in which they joined."""
+    """The members by id, in the order in which they joined."""
     announced: dict[str, int] = field(default_factory=dict)
-    """Member ids that were given out, and until when (ms) the group waits for the member to join with it."""
+    """Member ids that were issued but not yet used to join, each with the deadline (ms) for doing so."""
     unsynced: set[str] = field(default_factory=set)
-    """Members that have not asked for their assignment of this generation."""
+    """The members that have not sent SyncGroup in this generation yet."""
     ends_ms: int = 0
-    """When JOINING ends, or when members that are ``unsynced`` are removed."""
+    """The deadline of the current phase: when JOINING ends, or when ``unsynced`` members are removed."""
     first_join_ms: int | None = None
-    """When JOINING began, if the group was empty before."""
+    """When JOINING began if the group was empty before that, or else None."""
 
     def rebalance_timeout_ms(self) -> int:
         return max((member.rebalance_timeout_ms for member in self.members.values()), default=0)
@@ -204,10 +219,10 @@ class _Group:
         return next((each for each in self.members.values() if each.instance_id == instance_id), None)
 
     def find(self, name: MemberName) -> _Member:
-        """The member of that name.
+        """Return the member with this member id and instance id.
 
         Raises:
-            GroupRefusal: there is none, or another client has taken the place of this static member.
+            GroupRefusal: There is no such member, or another client has replaced this static member.
         """
         found = self.members.get(name.member_id)
         if name.instance_id is not None:
@@ -219,7 +234,7 @@ class _Group:
         return found
 
     def check_protocols(self, request: JoinRequest) -> None:
-        """Raise unless all other members know one of the request's protocols."""
+        """Raise GroupRefusal unless all other members support one of the request's protocols."""
         name = request.name
         others = [
             each
@@ -239,7 +254,7 @@ class _Group:
             )
 
     def check_size(self, request: JoinRequest) -> None:
-        """Raise if the group is full."""
+        """Raise GroupRefusal if the group is full."""
         name = request.name.member_id
         others = [each for each in self.members.values() if each.member_id != name]
         size = sum(each.size for each in others) + sum(map(len, request.protocols.values()))
@@ -252,14 +267,14 @@ class _Group:
             )
 
     def choose_protocol(self) -> str:
-        """The protocol that most members prefer, among those that all of them know."""
+        """Return the protocol that most members prefer, among those that all of them support."""
         members = list(self.members.values())
         common = [name for name in members[0].protocols if all(name in each.protocols for each in members)]
         votes = Counter(next(name for name in each.protocols if name in common) for each in members)
         return max(common, key=lambda name: votes[name])
 
     def rows(self) -> tuple[ClassicMember, ...]:
-        """The members as the state machine stores them."""
+        """Return the members in the form in which the state machine stores them."""
         return tuple(
             ClassicMember(
                 each.member_id,
@@ -281,7 +296,7 @@ class _Group:
         return PutClassicGroup(self.group_id, self.generation, group)
 
     def joined(self, member: _Member) -> Joined:
-        """The answer to a member's JoinGroup."""
+        """Build the response to a member's JoinGroup request."""
         members = self.rows() if member.member_id == self.leader else ()
         return Joined(
             self.generation, self.protocol_type, self.protocol, self.leader, member.member_id, members
@@ -292,14 +307,14 @@ class _Group:
 
 
 class _Step:
-    """One decision about a group, while it is made."""
+    """Collects the effects of one decision about a group while the decision is being made."""
 
     def __init__(self, staged: GroupsState, group: _Group, now_ms: int) -> None:
         self.staged = staged
         self.group = group
         self.now_ms = now_ms
         self.has_changed = False
-        """Whether the group has to be logged."""
+        """True if the group's new state must be logged."""
         self.answers: list[tuple[Waiter, Answer]] = []
 
     def answer(self, waiter: Waiter | None, answer: Answer) -> None:
@@ -312,30 +327,32 @@ class _Step:
 
 
 class ClassicGroupCoordinator:
-    """Decides about the classic groups of one ``__groups`` partition, and keeps their timers. Times are of
-    the leader's monotonic clock.
+    """Makes the decisions for the classic groups of one ``__groups`` partition, and tracks their timers.
+
+    All times come from the leader's monotonic clock.
 
     Args:
-        new_suffix: returns a random text, which makes member ids unique.
+        new_suffix: Returns a random string that makes a member id unique.
     """
 
     def __init__(self, new_suffix: Callable[[], str]) -> None:
         self._new_suffix = new_suffix
         self._groups: dict[str, _Group] = {}
-        """Groups that have members, or wait for some."""
+        """The groups that have members or are waiting for members to join, by group id."""
         self._due: list[tuple[int, str, str]] = []
-        """A heap of (time, group id, member id or "" for the group). Entries with another time than
-        ``scheduled_ms`` or ``ends_ms`` are outdated."""
+        """A heap of timers, as (time, group id, member id). The member id is "" for the group's own timer.
+
+        An entry is stale if its time differs from the current ``scheduled_ms`` or ``ends_ms``.
+        """
 
     # -- requests --------------------------------------------------------------------------------------------
 
     def join(self, staged: GroupsState, request: JoinRequest, waiter: Waiter, now_ms: int) -> Outcome:
-        """JoinGroup: a member joins, or joins again because of a rebalance. It is answered when all members
-        have joined.
+        """Handle JoinGroup from a new or rejoining member. The response waits until all members have joined.
 
         Raises:
-            GroupRefusal: the request has no effect, except that the group expects a member that was told
-                its id.
+            GroupRefusal: The request has no effect, except that after "member_id_required" the group waits
+                for the member to join with its new id.
         """
         check_join(request)
         native = staged.groups.get(request.group_id)
@@ -367,10 +384,11 @@ class ClassicGroupCoordinator:
         return step.outcome()
 
     def sync(self, staged: GroupsState, request: SyncRequest, waiter: Waiter, now_ms: int) -> Outcome:
-        """SyncGroup: a member asks for its assignment, and the leader sends everybody's.
+        """Handle SyncGroup, with which a member requests its assignment and the leader supplies all
+        assignments.
 
         Raises:
-            GroupRefusal: nothing was changed.
+            GroupRefusal: The request is rejected, and nothing was changed.
         """
         group, member = self._find(request.group_id, request.name, request.generation)
         for wanted, actual in (
@@ -387,7 +405,7 @@ class ClassicGroupCoordinator:
         if group.phase is Phase.STABLE:
             step.answer(waiter, group.synced(member))
             return step.outcome()
-        step.answer(member.sync, rebalancing(group.group_id))  # of a connection that is no longer used
+        step.answer(member.sync, rebalancing(group.group_id))  # end an older, superseded request
         member.sync = waiter
         if member.member_id == group.leader:
             group.phase = Phase.STABLE
@@ -399,10 +417,10 @@ class ClassicGroupCoordinator:
         return step.outcome()
 
     def heartbeat(self, group_id: str, name: MemberName, generation: int, now_ms: int) -> None:
-        """Heartbeat: a member is alive.
+        """Handle a Heartbeat request by renewing the member's session.
 
         Raises:
-            GroupRefusal: it is no member, or has to join again ("rebalance_in_progress").
+            GroupRefusal: The sender is not a member, or must rejoin ("rebalance_in_progress").
         """
         group, member = self._find(group_id, name, generation)
         self._renew_session(group, member, now_ms)
@@ -412,11 +430,12 @@ class ClassicGroupCoordinator:
     def leave(
         self, staged: GroupsState, group_id: str, names: Sequence[MemberName], now_ms: int
     ) -> tuple[list[GroupRefusal | None], Outcome]:
-        """LeaveGroup: members leave, or an operator removes them. Static members may be named by their
-        instance id alone.
+        """Handle LeaveGroup, with which members leave or an operator removes them.
+
+        A static member may be identified by its instance id alone.
 
         Returns:
-            For each name why it was refused, or None.
+            For each name, the error or None on success, and then the outcome to carry out.
         """
         group = self._groups.get(group_id) or _Group(group_id)
         step = _Step(staged, group, now_ms)
@@ -439,8 +458,11 @@ class ClassicGroupCoordinator:
         return results, step.outcome()
 
     def withdraw(self, staged: GroupsState, group_id: str, waiter: Waiter, now_ms: int) -> Outcome:
-        """The client of a waiting request has gone: its member has a full session to come back. If it does
-        not know its member id yet, it cannot come back, and is removed."""
+        """Withdraw a waiting request whose client has disconnected.
+
+        The member gets a full session timeout to come back. If it does not know its member id yet, it cannot
+        come back and is removed.
+        """
         group = self._groups.get(group_id) or _Group(group_id)
         step = _Step(staged, group, now_ms)
         for member in group.members.values():
@@ -455,11 +477,9 @@ class ClassicGroupCoordinator:
     def check_commit(
         self, staged: GroupsState, group_id: str, name: MemberName, generation: int, now_ms: int
     ) -> None:
-        """Raise unless this member may commit offsets now. Clients that are no members send no member id and
-        a negative generation.
+        """Raise GroupRefusal unless this member may commit offsets now.
 
-        Raises:
-            GroupRefusal.
+        A client that is not a member sends no member id and a negative generation.
         """
         if generation < 0 and not staged.members(group_id):
             return
@@ -485,7 +505,7 @@ class ClassicGroupCoordinator:
     # -- joining ---------------------------------------------------------------------------------------------
 
     def _add(self, step: _Step, member_id: str, request: JoinRequest, waiter: Waiter) -> None:
-        """A new member joins."""
+        """Add a new member to the group."""
         group, now_ms = step.group, step.now_ms
         was_empty = group.phase is Phase.EMPTY
         if was_empty:
@@ -501,21 +521,23 @@ class ClassicGroupCoordinator:
             self._begin_joining(step)
 
     def _join_again(self, step: _Step, member: _Member, request: JoinRequest, waiter: Waiter) -> None:
-        """A member joins again: for a rebalance, to cause one, or because it has not received the answer."""
+        """Handle a known member's JoinGroup, sent for a rebalance, to trigger one, or after a lost
+        response.
+        """
         group = step.group
         has_changed = not _is_same(member, request, group.protocol)
         is_needed = group.phase is Phase.STABLE and member.member_id == group.leader
         _update(member, request)
         self._renew_session(group, member, step.now_ms)
         if group.phase is Phase.JOINING or has_changed or is_needed:
-            step.answer(member.join, rebalancing(group.group_id))  # of a connection that is no longer used
+            step.answer(member.join, rebalancing(group.group_id))  # end an older, superseded request
             member.join = waiter
             self._begin_joining(step)
         else:
             step.answer(waiter, group.joined(member))
 
     def _take_place(self, step: _Step, former: _Member, request: JoinRequest, waiter: Waiter) -> None:
-        """A static member has restarted, and takes its former place under a new member id."""
+        """Let a restarted static member take its former place under a new member id."""
         group = step.group
         member = _new_member(f"{request.name.instance_id}-{self._new_suffix()}", request, None)
         member.assignment = former.assignment
@@ -543,12 +565,15 @@ class ClassicGroupCoordinator:
         answer = group.joined(member)
         if answer.members and request.skips_assignment:
             answer = replace(answer, skip_assignment=True)
-        elif answer.members:  # an older client does not assign if it seems not to be the leader
+        # Older clients cannot skip the assignment, so pretend that another member leads.
+        elif answer.members:
             answer = replace(answer, leader=former_leader, members=())
         step.answer(waiter, answer)
 
     def _begin_joining(self, step: _Step) -> None:
-        """Wait for JoinGroup of all members; end that at once if all have sent it."""
+        """Enter JOINING to wait for every member's JoinGroup, and end it at once if all have been
+        received.
+        """
         group = step.group
         if group.phase is not Phase.JOINING:
             for member in group.members.values():
@@ -562,8 +587,10 @@ class ClassicGroupCoordinator:
             self._end_joining(step)
 
     def _end_joining(self, step: _Step) -> None:
-        """Begin the next generation, without the members that have not joined. Static members stay: they may
-        be restarting, and their session decides."""
+        """Start the next generation, dropping the members that have not rejoined.
+
+        Static members stay until their session expires, because they may be restarting.
+        """
         group, staged = step.group, step.staged
         group.members = {
             name: each
@@ -604,7 +631,7 @@ class ClassicGroupCoordinator:
             self._groups.pop(group.group_id, None)
 
     def _remove(self, step: _Step, members: Iterable[_Member]) -> None:
-        """Members leave or have expired: the others have to join again."""
+        """Remove members that have left or expired, which makes the others rejoin."""
         group = step.group
         removed = [group.members.pop(each.member_id) for each in members if each.member_id in group.members]
         for member in removed:
@@ -622,13 +649,16 @@ class ClassicGroupCoordinator:
     # -- timers ----------------------------------------------------------------------------------------------
 
     def restart(self, staged: GroupsState, now_ms: int) -> None:
-        """Take over the groups of ``staged``. Called when this broker becomes leader."""
+        """Load the classic groups from ``staged``. Called when this broker becomes the leader."""
         for group_id in staged.classic:
             self._restore(staged, group_id, now_ms)
 
     def renew_sessions(self, now_ms: int) -> None:
-        """Give everybody the full time again: the event loop stalled, and requests may be unread, or nothing
-        can be logged. Nothing is due then."""
+        """Restart all timeouts, so that nothing expires now.
+
+        This is used after the event loop has stalled, when requests may still be unread, and while nothing
+        can be logged.
+        """
         self._due.clear()
         for group in self._groups.values():
             for member in group.members.values():
@@ -641,29 +671,30 @@ class ClassicGroupCoordinator:
             self._set_end(group, now_ms + max(left_ms, FIRST_JOIN_MS))
 
     def give_up(self, staged: GroupsState, group_id: str, now_ms: int) -> list[Waiter]:
-        """A command could not be logged: go on from what is logged, as a new coordinator would.
+        """Reset a group to its logged state, as a new coordinator would, after a command could not be logged.
 
         Returns:
-            The requests that were waiting; they have to be answered with the error.
+            The requests that were waiting. The caller must fail them with the error.
         """
         waiters = self.hand_over(group_id)
         self._restore(staged, group_id, now_ms)
         return waiters
 
     def hand_over(self, group_id: str) -> list[Waiter]:
-        """The group is no longer classic.
+        """Drop a group's in-memory state, because the group no longer uses the classic protocol.
 
         Returns:
-            The requests that were waiting. Their members have to join again.
+            The requests that were waiting. Their members must rejoin.
         """
         group = self._groups.pop(group_id, None)
         return [] if group is None else list(_waiters(group))
 
     def take_over(self, staged: GroupsState, group_id: str, epochs: Mapping[str, int], now_ms: int) -> None:
-        """The group has become classic. Its members have to join again, and may commit before that.
+        """Load a mixed group that has just become classic. Its members must rejoin, but may commit before
+        that.
 
         Args:
-            epochs: those of its members, which were guests.
+            epochs: The epoch that each member had in the mixed group, by member id.
         """
         self._groups.pop(group_id, None)
         self._restore(staged, group_id, now_ms)
@@ -671,26 +702,26 @@ class ClassicGroupCoordinator:
             member.guest_epoch = epochs.get(member.member_id)
 
     def waiters(self) -> list[Waiter]:
-        """All waiting requests."""
+        """Return all requests that are waiting for a response."""
         return [waiter for group in self._groups.values() for waiter in _waiters(group)]
 
     def phase(self, group_id: str) -> Phase:
-        """What the group is doing."""
+        """Return the group's current phase. An unknown group is EMPTY."""
         group = self._groups.get(group_id)
         return Phase.EMPTY if group is None else group.phase
 
     def protocol_type(self, group_id: str) -> str:
-        """What kind of group it is; empty if it has no members."""
+        """Return the group's protocol type, or an empty string if it has no members."""
         group = self._groups.get(group_id)
         return "" if group is None else group.protocol_type
 
     def member_ids(self, group_id: str) -> Collection[str]:
-        """The ids of the group's present members."""
+        """Return the ids of the group's current members."""
         group = self._groups.get(group_id)
         return () if group is None else group.members.keys()
 
     def members(self, group_id: str) -> tuple[ClassicMember, ...]:
-        """The group's present members, including those that joined after the last generation began."""
+        """Return the group's current members, including those that joined after the last generation began."""
         group = self._groups.get(group_id)
         return () if group is None else group.rows()
 
@@ -736,12 +767,14 @@ class ClassicGroupCoordinator:
 
     @property
     def due_ms(self) -> int | None:
-        """When to call :meth:`expire` next; None if nothing is to expire."""
+        """The time at which to call :meth:`expire` next, or None if no timer is running."""
         return self._due[0][0] if self._due else None
 
     def expire(self, staged: GroupsState, now_ms: int) -> Iterator[Outcome]:
-        """End what has taken its time: sessions, JOINING, and the wait for SyncGroup. Carry out each outcome
-        before asking for the next."""
+        """Handle the timers that are due: sessions, the end of JOINING, and the wait for SyncGroup.
+
+        The caller must carry out each outcome before requesting the next one.
+        """
         while self._due and self._due[0][0] <= now_ms:
             at_ms, group_id, member_id = heappop(self._due)
             group = self._groups.get(group_id)
@@ -766,7 +799,7 @@ class ClassicGroupCoordinator:
             self._schedule_member(step.group, member)
 
     def _forget_announced(self, step: _Step, member_id: str) -> None:
-        """A member that was told its id does not join with it."""
+        """Stop waiting for a member that was issued an id but has not joined with it."""
         group = step.group
         del group.announced[member_id]
         if group.phase is Phase.EMPTY:
@@ -815,14 +848,17 @@ def _update(member: _Member, request: JoinRequest) -> None:
 
 
 def _is_same(member: _Member, request: JoinRequest, protocol: str) -> bool:
-    """Whether the member joins with what is known of it. A new coordinator knows the chosen protocol only."""
+    """Return True if the member rejoins with unchanged protocols and subscriptions.
+
+    A new coordinator knows only the chosen protocol, so it compares only that one.
+    """
     if len(member.protocols) == 1 and protocol in member.protocols:
         return request.protocols.get(protocol) == member.protocols[protocol]
     return list(request.protocols.items()) == list(member.protocols.items())
 
 
 def _topics_of(member: _Member, group: _Group) -> object:
-    """What the group reads for this member, as far as its protocol type is known."""
+    """Return the member's subscribed topics, or its raw subscription if this is not a consumer group."""
     subscription = member.protocols.get(group.protocol, b"")
     return subscribed_topics(subscription) if group.protocol_type == CONSUMER else subscription
 
@@ -835,19 +871,19 @@ def _waiters(group: _Group) -> Iterator[Waiter]:
 
 
 def unknown_member(group_id: str, member_id: str) -> GroupRefusal:
-    """The refusal for somebody who is no classic member."""
+    """Create the error for a sender that is not a classic member of the group."""
     return refusal("unknown_member_id", f"{member_id!r} is not a member of group {group_id!r}")
 
 
 def fenced(group_id: str, instance_id: str) -> GroupRefusal:
-    """The refusal for a static member that was replaced."""
+    """Create the error for a static member that another client has replaced."""
     return refusal(
         "fenced_instance_id", f"another client has taken the place of {instance_id!r} in group {group_id!r}"
     )
 
 
 def rebalancing(group_id: str) -> GroupRefusal:
-    """The refusal for a member that has to join again."""
+    """Create the error that tells a member to rejoin the group."""
     return refusal("rebalance_in_progress", f"group {group_id!r} is rebalancing: join again")
 
 

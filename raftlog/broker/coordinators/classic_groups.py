@@ -1,9 +1,9 @@
-"""Carries out the decisions about classic members on the replica that coordinates their groups.
+"""Executes the decisions about classic-protocol members on the replica that coordinates their groups.
 
-``raftlog.broker.coordinators.classic_group_coordinator`` decides about classic groups, and ``guests`` about
-classic members of others. This module logs its commands, runs its
-timers, and lets requests wait for their answers. A request that is cancelled no longer waits, so clients that
-go away leave nothing behind.
+``raftlog.broker.coordinators.classic_group_coordinator`` makes the decisions for classic groups, and
+``raftlog.broker.coordinators.guests`` for the classic members of KIP-848 groups. This module logs the
+resulting commands, runs the timers, and holds requests until their responses are ready. A cancelled request
+stops waiting, so clients that disconnect leave nothing behind.
 """
 
 from __future__ import annotations
@@ -51,64 +51,66 @@ logger = logging.getLogger("raftlog.broker")
 
 _TIMER: Final = "classic groups"
 _TIMER_INTERVAL_S: Final = 0.01
-"""Minimum interval of the timer. What it ends is at most this much late."""
+"""The minimum interval of the expiry timer, which is also how late a timeout can be handled."""
 _STALLED_MS: Final = 1_000
-"""If the timer fires this much late, the event loop stalled, and requests may be unread."""
+"""A timer that fires this late means that the event loop stalled, so requests may still be unread."""
 
 
 _ANY_COMMAND: Final = PutClassicGroup("", 0, ClassicGroup("", "", "", is_assigned=False))
 
 
 class ClassicGroups:
-    """The classic groups of one ``__groups`` partition, while its replica leads.
+    """Serves the classic groups of one ``__groups`` partition while the local replica is its leader.
 
-    All requests raise NotLeader, StorageFull and StorageFailed (nothing was changed), and LeadershipLost (the
-    outcome is unknown).
+    Any request may raise NotLeader, StorageFull or StorageFailed (nothing was changed), or LeadershipLost
+    (the outcome is unknown).
 
     Args:
-        replica: the replica that coordinates them.
+        replica: The replica that coordinates the groups.
     """
 
     def __init__(self, replica: GroupReplica) -> None:
         self._replica = replica
         self._coordinator = ClassicGroupCoordinator(replica.new_member_suffix)
-        """A new one for each term in which the replica leads."""
+        """Makes the decisions. A new instance is created for each term in which the replica leads."""
         self._timer_ms = 0
-        """When the timer fires."""
+        """The time at which the expiry timer is due to fire."""
 
     # -- leadership ------------------------------------------------------------------------------------------
 
     def began_serving(self, staged: GroupsState) -> None:
-        """The replica has become leader."""
+        """Load the groups and start their timers, because the replica has become the leader."""
         self._coordinator = ClassicGroupCoordinator(self._replica.new_member_suffix)
         self._coordinator.restart(staged, self._replica.now_ms())
         self._schedule()
 
     def stopped_serving(self, error: RaftlogError) -> None:
-        """The replica no longer leads: whoever waits gets the error."""
+        """Fail all waiting requests with ``error``, because the replica is no longer the leader."""
         for waiter in self._coordinator.waiters():
             _answer(waiter, error)
 
     def hand_over(self, group_id: str) -> None:
-        """A group, whose change is staged, is no longer classic: whoever waits has to join again."""
+        """Tell the waiting members to rejoin, after proposing the group's switch away from the classic
+        protocol.
+        """
         waiters = self._coordinator.hand_over(group_id)
         if waiters:
             answers = [(waiter, rebalancing(group_id)) for waiter in waiters]
             self._replica.reply_when_confirmed(None, None, partial(_settle, answers))
 
     def take_over(self, staged: GroupsState, group_id: str, epochs: Mapping[str, int]) -> None:
-        """A group has become classic. ``epochs`` are those that its members know."""
+        """Start serving a group that has become classic. ``epochs`` gives each member's last known epoch."""
         self._coordinator.take_over(staged, group_id, epochs, self._replica.now_ms())
         self._schedule()
 
     # -- requests --------------------------------------------------------------------------------------------
 
     async def join(self, request: JoinRequest) -> Joined:
-        """JoinGroup. Waits until all members have joined.
+        """Handle JoinGroup, waiting until all members have joined.
 
         Raises:
-            GroupRefusal.
-            NeedsUpgrade: the cluster's feature level has no classic groups.
+            GroupRefusal: The request is rejected.
+            NeedsUpgrade: The cluster's feature level does not support classic groups.
         """
         self._replica.check_level(_ANY_COMMAND)
         while self._is_mixed(request.group_id):
@@ -124,10 +126,10 @@ class ClassicGroups:
         return joined
 
     async def sync(self, request: SyncRequest) -> Synced:
-        """SyncGroup. Waits until the leader has sent the assignment.
+        """Handle SyncGroup, waiting until the group leader has sent the assignment.
 
         Raises:
-            GroupRefusal.
+            GroupRefusal: The request is rejected.
         """
         if self._is_mixed(request.group_id):
             decided = await self._ask_guests(
@@ -141,10 +143,10 @@ class ClassicGroups:
         return synced
 
     async def heartbeat(self, group_id: str, name: MemberName, generation: int) -> None:
-        """Heartbeat.
+        """Handle a classic member's Heartbeat request.
 
         Raises:
-            GroupRefusal.
+            GroupRefusal: The sender is not a member, or must rejoin.
         """
         if self._is_mixed(group_id):
             decided = await self._ask_guests(
@@ -162,15 +164,15 @@ class ClassicGroups:
             self._replica.reply_when_confirmed(None, refused, partial(_settle, ((confirmed, None),)))
             await confirmed
         else:
-            # This needs no quorum: a successor gives each member a full session, so the answer of a deposed
-            # leader that does not know it yet does no harm.
+            # A successful heartbeat needs no quorum check. A new leader gives each member a full session, so
+            # a response from a leader that does not yet know it was deposed does no harm.
             self._schedule()
 
     async def leave(self, group_id: str, names: Sequence[MemberName]) -> list[GroupRefusal | None]:
-        """LeaveGroup.
+        """Handle LeaveGroup.
 
         Returns:
-            For each name why it was refused, or None.
+            For each name, the error or None on success.
         """
         if self._is_mixed(group_id):
             decided = await self._ask_guests(
@@ -187,12 +189,14 @@ class ClassicGroups:
     async def commit(
         self, group_id: str, name: MemberName, generation: int, offsets: Sequence[GroupOffset]
     ) -> None:
-        """Commit offsets as a member of whichever kind, or without one. As in Kafka, a member may also commit
-        offsets of partitions that it does not have, and negative ones, which delete the one that there is.
+        """Commit offsets for a Kafka client, which may be a member of either protocol or not a member at all.
+
+        As in Kafka, a member may also commit offsets for partitions that it does not own. A negative offset
+        deletes the existing one.
 
         Raises:
-            GroupRefusal, ConfigError.
-            StaleMember: the group is not classic, and the member is not in it or has another epoch.
+            GroupRefusal, ConfigError: The member may not commit now, or an offset is invalid.
+            StaleMember: The group is not classic, and the member is unknown or has another epoch.
         """
 
         def decide(staged: GroupsState) -> Sequence[CommandStruct]:
@@ -210,14 +214,15 @@ class ClassicGroups:
         identity: Identity,
         transaction: KafkaTransaction,
     ) -> None:
-        """Store offsets that take effect when the transaction commits (TxnOffsetCommit). Clients that name no
-        member may do so while the group has members.
+        """Store offsets that take effect when the transaction commits (TxnOffsetCommit).
+
+        A client that names no member may do this even while the group has members.
 
         Raises:
-            GroupRefusal, ConfigError, StaleMember: as :meth:`commit`.
+            GroupRefusal, ConfigError, StaleMember: As for :meth:`commit`.
             ProducerFenced, TransactionTimedOut, TransactionAborted, InvalidTransaction,
-                UnknownTransactionalId: the group takes part in no open transaction of the producer.
-            Busy: the transaction's coordinator does not answer.
+                UnknownTransactionalId: The group is not enlisted in an open transaction of the producer.
+            Busy: The transaction's coordinator does not respond.
         """
         self._check_group(group_id)
         number = await self._replica.find_number(group_id, identity, transaction)
@@ -231,7 +236,7 @@ class ClassicGroups:
         await self._log(group_id, decide)
 
     def _check_member(self, staged: GroupsState, group_id: str, name: MemberName, generation: int) -> None:
-        """Raise unless this member, of whichever kind, may commit offsets now."""
+        """Raise unless this member, of either protocol, may commit offsets now."""
         known = staged.groups.get(group_id)
         if name.member_id in staged.guests.get(group_id, {}):
             self._replica.guests.check_commit(staged, group_id, name, generation, self._replica.now_ms())
@@ -241,7 +246,7 @@ class ClassicGroups:
             self._coordinator.check_commit(staged, group_id, name, generation, self._replica.now_ms())
 
     async def _log(self, group_id: str, decide: Callable[[GroupsState], Sequence[CommandStruct]]) -> None:
-        """Log the commands of a decision, or raise its refusal when that is certain."""
+        """Log the commands that ``decide`` returns, or raise its error once the leadership is confirmed."""
         staged = self._check_group(group_id)
         logged: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         settle = partial(_settle, ((logged, None),))
@@ -254,11 +259,12 @@ class ClassicGroups:
         await logged
 
     def describe(self, machine: GroupsState, group_id: str) -> tuple[Phase, ClassicGroup | None]:
-        """What a group is doing, and its present members. Assignments and subscriptions are known while it is
-        STABLE.
+        """Return a group's phase and current members.
+
+        Assignments and subscriptions are included only while the group is STABLE.
 
         Args:
-            machine: the applied state.
+            machine: The applied state.
         """
         phase, group = self._coordinator.phase(group_id), machine.classic.get(group_id)
         if self.is_rebalancing(group_id):
@@ -268,11 +274,11 @@ class ClassicGroups:
         return phase, group
 
     def members(self, group_id: str) -> Collection[str]:
-        """The ids of the present members of a classic group."""
+        """Return the ids of a classic group's current members."""
         return self._coordinator.member_ids(group_id)
 
     def is_rebalancing(self, group_id: str) -> bool:
-        """Whether members join, or wait for their assignments."""
+        """Return True while the group's members are joining or waiting for their assignments."""
         return self._coordinator.phase(group_id) in (Phase.JOINING, Phase.SYNCING)
 
     def _check_group(self, group_id: str) -> GroupsState:
@@ -283,14 +289,16 @@ class ClassicGroups:
     # -- groups of the other protocol ------------------------------------------------------------------------
 
     def _is_mixed(self, group_id: str) -> bool:
-        """Whether the group has members of the other protocol, which classic ones may join."""
+        """Return True if the group has KIP-848 members and the feature level lets classic members join
+        them.
+        """
         known = self._check_group(group_id).groups.get(group_id)
         return known is not None and bool(known.members) and self._replica.may_mix
 
     async def _ask_guests(
         self, decide: Callable[[GroupsState, int, TopicView], Decision[Answer]]
     ) -> Decision[Answer]:
-        """Decide on a guest's request, and carry that out."""
+        """Decide on a request from a classic member of a mixed group, and log the decision."""
         replica = self._replica
         staged = replica.check_serving()
         carried_out: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -309,7 +317,7 @@ class ClassicGroups:
     # -- answers ---------------------------------------------------------------------------------------------
 
     async def _wait(self, group_id: str, decide: Callable[[GroupsState, Waiter, int], Outcome]) -> Any:
-        """Decide on a request, and wait for its answer."""
+        """Decide on a request, and wait for its response."""
         staged = self._check_group(group_id)
         waiter: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         try:
@@ -326,7 +334,7 @@ class ClassicGroups:
                 self._carry_out(staged_now, self._coordinator.withdraw(staged_now, group_id, waiter, now_ms))
 
     def _carry_out(self, staged: GroupsState, outcome: Outcome) -> None:
-        """Log the command of a decision, and then give its answers."""
+        """Log the outcome's command, if any, and then send its responses."""
         settle = partial(_settle, outcome.answers)
         if outcome.command is not None:
             try:
@@ -343,7 +351,7 @@ class ClassicGroups:
     # -- time ------------------------------------------------------------------------------------------------
 
     def _schedule(self) -> None:
-        """Set the timer to what ends first."""
+        """Set the timer to the earliest deadline."""
         due_ms = self._coordinator.due_ms
         if due_ms is not None and (_TIMER not in self._replica.timers or due_ms < self._timer_ms):
             self._timer_ms = due_ms
@@ -354,7 +362,7 @@ class ClassicGroups:
         now_ms = self._replica.now_ms()
         try:
             staged = self._replica.check_serving()
-        except RaftlogError as error:  # the disk takes no writes: requests are refused too
+        except RaftlogError as error:  # the disk rejects writes, so heartbeats are failing too
             logger.info("%s: no member is removed: %s", self._replica.name, error)
             self._coordinator.renew_sessions(now_ms)
         else:
@@ -366,7 +374,7 @@ class ClassicGroups:
 
 
 def _settle(answers: Sequence[tuple[Waiter, Any]], result: Any, error: RaftlogError | None) -> None:
-    """Give answers, or the error if there is one."""
+    """Complete each waiting request with its response, or with ``error`` if there is one."""
     for waiter, answer in answers:
         _answer(waiter, answer if error is None else error)
 
@@ -374,7 +382,7 @@ def _settle(answers: Sequence[tuple[Waiter, Any]], result: Any, error: RaftlogEr
 def _answer(waiter: Waiter, answer: Any) -> None:
     assert isinstance(waiter, asyncio.Future)
     if waiter.done():
-        return  # the client has gone
+        return  # the client has disconnected
     if isinstance(answer, RaftlogError):
         waiter.set_exception(answer)
     else:

@@ -1,8 +1,8 @@
-"""What members of classic groups send each other: Kafka's ConsumerProtocolSubscription and
-ConsumerProtocolAssignment.
+"""Reads and writes Kafka's ConsumerProtocolSubscription and ConsumerProtocolAssignment.
 
-Both begin with a version. Newer versions append fields, so what is read here is at the same place in all
-versions that have it. Groups of other protocol types, such as Kafka Connect's, exchange other bytes.
+The members of a classic group send these structures to each other. Both begin with a version number. Newer
+versions only append fields, so the fields that are read here have the same position in every version that has
+them. Groups with other protocol types, such as Kafka Connect's, use different formats.
 """
 
 from __future__ import annotations
@@ -13,11 +13,14 @@ from dataclasses import dataclass
 from typing import Final
 
 CONSUMER: Final = "consumer"
-"""The protocol type of groups whose members exchange these bytes."""
+"""The protocol type of consumer groups, whose members use the formats in this module."""
 TOPICS_MAX: Final = 50_000
-"""In a subscription or an assignment. Some hundred thousand empty names would hold up the event loop."""
+"""The maximum number of topics in a subscription or assignment.
+
+Parsing several hundred thousand empty names would block the event loop.
+"""
 _NAMES_OWNED: Final = 1
-"""The first version of a subscription that says which partitions its member owns."""
+"""The first subscription version that lists the partitions that the member owns."""
 
 
 class _Reader:
@@ -47,14 +50,14 @@ class _Reader:
         return found
 
     def topics(self) -> range:
-        """A number of topics, to count them by."""
+        """Read a topic count, and return a range of that length to loop over."""
         count = self.number(">i")
         if count > TOPICS_MAX:
             raise ValueError(f"{count} topics, of {TOPICS_MAX} at most")
         return range(count)
 
     def partitions(self) -> dict[str, tuple[int, ...]]:
-        """Topic name -> partitions, in ascending order."""
+        """Read a mapping from topic names to partition numbers, and sort the numbers."""
         found: dict[str, tuple[int, ...]] = {}
         for _ in self.topics():
             topic = self.text()
@@ -66,18 +69,20 @@ class _Reader:
 
 @dataclass(frozen=True, slots=True)
 class Subscription:
-    """What a member tells the one that assigns the partitions."""
+    """The subscription that a classic member sends to the member that assigns the partitions."""
 
     topics: frozenset[str]
     data: bytes
-    """For its assignor."""
+    """Opaque user data for the member's assignor."""
     owned: dict[str, tuple[int, ...]]
-    """The partitions that it reads while the group rebalances, by topic: none, unless its assignor is a
-    cooperative one."""
+    """The partitions that the member keeps reading during the rebalance, by topic.
+
+    This is empty unless the member uses a cooperative assignor.
+    """
 
 
 def read_subscription(subscription: bytes) -> Subscription | None:
-    """All of a subscription that the coordinator needs; None if it cannot be read."""
+    """Parse the parts of a subscription that the coordinator needs. Return None if it is malformed."""
     reader = _Reader(subscription)
     try:
         version = reader.number(">h")
@@ -89,7 +94,7 @@ def read_subscription(subscription: bytes) -> Subscription | None:
 
 
 def subscribed_topics(subscription: bytes) -> frozenset[str] | None:
-    """The names of the topics in a subscription; None if it cannot be read."""
+    """Return the topic names in a subscription, or None if it is malformed."""
     reader = _Reader(subscription)
     try:
         reader.number(">h")
@@ -99,7 +104,7 @@ def subscribed_topics(subscription: bytes) -> frozenset[str] | None:
 
 
 def assigned_partitions(assignment: bytes) -> dict[str, tuple[int, ...]]:
-    """Topic name -> partitions of an assignment; empty if it cannot be read."""
+    """Return the partitions in an assignment by topic name, or an empty dict if it is malformed."""
     reader = _Reader(assignment)
     try:
         reader.number(">h")
@@ -109,7 +114,7 @@ def assigned_partitions(assignment: bytes) -> dict[str, tuple[int, ...]]:
 
 
 def assignor_data(assignment: bytes) -> bytes:
-    """What else the assignor says in an assignment."""
+    """Return the assignor's opaque user data in an assignment, or empty bytes if it is malformed."""
     reader = _Reader(assignment)
     try:
         reader.number(">h")
@@ -120,7 +125,7 @@ def assignor_data(assignment: bytes) -> bytes:
 
 
 def write_assignment(partitions: Mapping[str, Sequence[int]]) -> bytes:
-    """An assignment as a member gets it, in version 0, which every client reads."""
+    """Encode an assignment for a member, in version 0, which every client can read."""
     written = [struct.pack(">hi", 0, len(partitions))]
     for topic, numbers in partitions.items():
         name = topic.encode()

@@ -1,8 +1,8 @@
-"""The decisions of a group coordinator: pure functions of the leader's staged groups, a request and the time.
+"""The group coordinator's decisions, as pure functions of the leader's state, a request and the time.
 
 A group's coordinator is the leader of the ``__groups`` partition that the group's name hashes to. The
-protocol is that of KIP-848: the coordinator assigns partitions, members reconcile one heartbeat at a time,
-and only partitions that change their owner pause. ::
+protocol follows KIP-848: the coordinator assigns the partitions, members reconcile one heartbeat at a time,
+and only the partitions that change owner are paused. ::
 
     member A (holds t0 t1)        coordinator                                  member B
       |                             |    heartbeat(B, epoch 0, rev 0, topics)    |   joins
@@ -26,43 +26,43 @@ and only partitions that change their owner pause. ::
       |                             |    epoch 2, rev 2, assigned t1             |   fetches its offset,
       |                             |                                            |   reads
 
-What a member does:
+A member follows these rules:
 
-- It generates a member id and joins with epoch 0. From then on it sends the epoch and revision of its newest
-  answer. It sends a new revision only when it has given up all partitions that are not in that answer's
-  ``assigned``, and then it heartbeats at once. It has one heartbeat in flight, and ignores late answers to
+- It generates a member id and joins with epoch 0. From then on it sends the epoch and revision from the
+  newest response. It sends a new revision only after giving up all partitions that are not in that response's
+  ``assigned``, and then heartbeats at once. It keeps one heartbeat in flight, and ignores late responses to
   earlier ones.
-- It heartbeats within ``heartbeat_ms``. With ``wait_ms`` the answer is delayed until there is something new,
-  so that a rebalance needs no polling.
-- StaleMember on a heartbeat: it was removed. It drops all its partitions, leaves under its old id in case
-  that is still a member, and joins under a new one.
-- StaleMember on a commit whose ``member_epoch`` detail is not -1: it is a member, at another epoch. It
-  heartbeats, and then repeats the commit for the partitions that it still owns.
+- It heartbeats within ``heartbeat_ms``. If it sets ``wait_ms``, the response is delayed until there is
+  something new, so a rebalance needs no polling.
+- If a heartbeat fails with StaleMember, the member was removed. It drops all its partitions, leaves under its
+  old id in case that id is still a member, and joins under a new one.
+- If a commit fails with StaleMember and the ``member_epoch`` detail is not -1, it is still a member but has
+  another epoch. It heartbeats, and then repeats the commit for the partitions that it still owns.
 - It leaves with epoch -1.
 
-A *static* member of a Kafka client has an instance id. It may leave with epoch -2 and come back under another
-member id. If it is back before its session expires, it gets its partitions again, and the group does not
+A Kafka client's *static* member has an instance id. It may leave with epoch -2 and come back under another
+member id. If it returns before its session expires, it gets its partitions back and the group does not
 rebalance.
 
-A heartbeat advances its member only if it has the newest epoch *and* revision. Any other heartbeat with a
-known epoch belongs to a lost answer or is a late duplicate: it is answered with the current assignment and
-only renews the session. So no late message can release a partition, and a member is never more than one step
-ahead of what it knows.
+A heartbeat advances its member only if it carries the newest epoch *and* revision. Any other heartbeat with a
+known epoch either follows a lost response or is a late duplicate. It only renews the session, and the
+response repeats the current assignment. A late message can therefore never release a partition, and a member
+is never more than one step ahead of what it knows.
 
-What the replica that uses this module does:
+The replica that uses this module follows these rules:
 
-- All methods take ``staged``, the leader's staged state machine. The replica proposes ``Decision.commands``
-  in order and sends the answer when the last of them is applied. Without commands, it sends the answer when
-  everything in ``staged`` is applied: an answer must not report what a crash could still undo.
-- ``group_offsets`` decides about offsets. Its ``fetch``, and ``describe`` here, only read: they get the
-  applied state machine, after ``confirm_leadership()``.
-- If a heartbeat's decision has no ``news``, its answer may be delayed for ``wait_ms``. The heartbeat is
-  decided again when a ChangeGroup of the group is applied and :meth:`GroupCoordinator.is_up_to_date` is false
-  for the member, or when the topics change. When the time is up, or a newer request of the member arrives,
-  the delayed answer is sent.
-- When it becomes leader, it creates a new coordinator and calls ``restart_sessions``, which gives every
-  member a full session timeout: a failure of the coordinator removes nobody. At ``due_ms`` it calls
-  ``expire``, and when a connection breaks, ``connection_lost``.
+- All methods take ``staged``, the leader's state including uncommitted entries. The replica proposes
+  ``Decision.commands`` in order and responds when the last of them is applied. Without commands, it responds
+  when everything in ``staged`` is applied, because a response must not report what a crash could still undo.
+- ``group_offsets`` makes the decisions about offsets. Its ``fetch``, like ``describe`` here, only reads. Both
+  get the applied state, after ``confirm_leadership()``.
+- If a heartbeat's decision has no ``news``, the response may be delayed for ``wait_ms``. The heartbeat is
+  decided again when the topics change, or when a ChangeGroup of the group is applied and
+  :meth:`GroupCoordinator.is_up_to_date` is false for the member. The delayed response is sent when the time
+  is up or the member sends a newer request.
+- On becoming leader, the replica creates a new coordinator and calls ``restart_sessions``. That gives every
+  member a full session timeout, so a coordinator failure removes no members. The replica calls ``expire`` at
+  ``due_ms``, and ``connection_lost`` when a connection breaks.
 """
 
 from __future__ import annotations
@@ -117,17 +117,17 @@ from raftlog.state.groups import (
 )
 
 LEAVE_STATIC_EPOCH: Final = -2
-"""A static member leaves, and may come back."""
+"""The member epoch with which a static member announces that it is leaving and may come back."""
 MEMBERS_MAX: Final = 1_000
 CLIENT_CHARS_MAX: Final = 32_767
-"""Of a member's client id, as in Kafka's protocol."""
+"""The maximum length of a member's client id or instance id, as in Kafka's protocol."""
 SESSION_TIMEOUT_MAX_MS: Final = 30 * 60_000
 REBALANCE_TIMEOUT_MAX_MS: Final = 2**31 - 1
-"""Some programs process what they have polled for days."""
+"""The longest rebalance timeout. The limit is high because some programs process one poll for days."""
 BROKEN_SESSION_MS: Final = 1_000
-"""The session timeout of a member whose connection broke, unless it heartbeats on another connection."""
+"""The time left for a member whose connection broke to heartbeat on another connection."""
 RECONCILE_INTERVAL_MS: Final = 200
-"""Heartbeat interval of members that wait for a partition or have not reached the group's epoch."""
+"""The heartbeat interval of members that are waiting for a partition or are behind the group epoch."""
 
 
 _LEFT: Final = GroupHeartbeatResponse(LEAVE_EPOCH, 0, {}, 0)
@@ -135,16 +135,16 @@ _LEFT: Final = GroupHeartbeatResponse(LEAVE_EPOCH, 0, {}, 0)
 
 @dataclass(frozen=True, slots=True)
 class OwnedPartitions:
-    """What a Kafka client sends instead of a revision: the partitions that it owns.
+    """The partitions that a Kafka client reports as owned, which it sends instead of a revision.
 
     Args:
-        keys: these partitions; None: the same as in its last heartbeat.
+        keys: The owned partitions, or None if they are unchanged since the previous heartbeat.
     """
 
     keys: frozenset[Key] | None
 
     def fit(self, member: Member) -> bool:
-        """Whether the client has given up all partitions that are not in the member's assignment."""
+        """Return True if the client has given up all partitions that are not in the member's assignment."""
         if self.keys is None:
             return member.state != MemberState.UNREVOKED
         return self.keys.issubset(keys_of(member.assigned))
@@ -152,16 +152,16 @@ class OwnedPartitions:
 
 @dataclass(slots=True)
 class _Session:
-    """A member's session. It is in memory only, not in the log."""
+    """A member's session, which is kept only in memory and never logged."""
 
     deadline_ms: int
     connection: Hashable = None
     rebalance_timeout_ms: int = 0
     revision: int = 0
-    """The member's revision for which ``revoke_by_ms`` holds."""
+    """The assignment revision that the ``revoke_by_ms`` deadline applies to."""
     revoke_by_ms: int | None = None
     call_by_ms: int | None = None
-    """When a guest has to have sent the JoinGroup or SyncGroup for which the group waits."""
+    """The deadline for a classic member to send the JoinGroup or SyncGroup that the group is waiting for."""
 
     @property
     def due_ms(self) -> int:
@@ -171,15 +171,15 @@ class _Session:
 
 
 class GroupCoordinator:
-    """Decides about the groups and members of one ``__groups`` partition, and keeps their session timers.
-    Times are of the leader's monotonic clock.
+    """Makes the decisions for the KIP-848 groups of one ``__groups`` partition, and tracks their sessions.
+
+    All times come from the leader's monotonic clock.
     """
 
     def __init__(self) -> None:
         self._sessions: dict[tuple[str, str], _Session] = {}
         self._due: list[tuple[int, str, str]] = []
-        """A heap of (time, group id, member id). An entry may be earlier than the session's end, never
-        later."""
+        """A heap of session timers, as (time, group id, member id). A timer may be early, but never late."""
 
     # -- members ---------------------------------------------------------------------------------------------
 
@@ -198,22 +198,23 @@ class GroupCoordinator:
         may_mix: bool = True,
         present: Collection[str] | None = None,
     ) -> Decision[GroupHeartbeatResponse]:
-        """A member joins, stays or leaves.
+        """Handle a heartbeat, with which a member joins, stays in or leaves a group.
 
         Args:
-            host: the member's host, for descriptions of the group.
-            connection: on which the request arrived, for :meth:`connection_lost`.
-            owned: what a Kafka client says instead of a revision.
-            instance_id: of a Kafka client's static member.
-            protocols: of a guest, whose JoinGroup is handled as a heartbeat (``guests.py``).
-            may_mix: whether members of both protocols may share a group.
-            present: the members of a classic group that are still there; see :func:`from_classic`.
+            host: The member's host, shown in descriptions of the group.
+            connection: The connection that the request arrived on, for :meth:`connection_lost`.
+            owned: The owned partitions, which a Kafka client sends instead of a revision.
+            instance_id: The instance id, if the sender is a Kafka client's static member.
+            protocols: The supported assignors, if the sender is a classic member whose JoinGroup is being
+                handled as a heartbeat (``guests.py``).
+            may_mix: True if members of both protocols may share a group.
+            present: The ids of a classic group's current members. See :func:`from_classic`.
 
         Raises:
-            StaleMember: the member is unknown, or at another epoch.
-            GroupRefusal: the instance id stands for another member, which has not left.
-            ConfigError: a value of the request is invalid, or the group is full.
-            GroupNotEmpty: the group has classic members that cannot share it.
+            StaleMember: The member is unknown, or has another epoch.
+            GroupRefusal: The instance id belongs to another member that has not left.
+            ConfigError: The request has an invalid value, or the group is full.
+            GroupNotEmpty: The group has classic members and cannot become a mixed group.
         """
         update = self._begin(staged, request, view, may_mix=may_mix, present=present)
         group = update.group
@@ -228,13 +229,13 @@ class GroupCoordinator:
         _check_heartbeat(request)
         member = update.members.get(request.member_id)
         if member is not None and (protocols is None) == (request.member_id in update.guests):
-            raise stale_member(request.group_id, request.member_id, None)  # it speaks the other protocol
+            raise stale_member(request.group_id, request.member_id, None)  # it uses the other protocol
         if protocols is not None:
             update.set_guest(request.member_id, protocols)
         if instance_id is not None:
             update.set_static(instance_id, StaticMember(request.member_id))
         if known is not None and member is None:
-            # It has come back under another member id.
+            # A static member has come back under a new member id.
             before = update.members.pop(known.member_id)
             member = msgspec.structs.replace(
                 before, member_id=request.member_id, client_id=request.client_id, host=host
@@ -284,7 +285,9 @@ class GroupCoordinator:
         may_mix: bool,
         present: Collection[str] | None,
     ) -> GroupUpdate:
-        """Begin to change the group of a request. If its members are classic, a new one makes them guests."""
+        """Start an update of the request's group. If a member is joining a classic group, convert the
+        group.
+        """
         classic = staged.classic.get(request.group_id)
         if classic is None or not classic.members or request.member_epoch != JOIN_EPOCH:
             return GroupUpdate.of(staged, request.group_id)
@@ -341,12 +344,13 @@ class GroupCoordinator:
         if has_new_topics or update.was_classic or update.is_outdated(request.topics, view):
             update.assign_partitions(view)
         before = update.members[name]
-        # Guests hear what they have to give up with every SyncGroup, so only what they have heard counts.
+        # Classic members learn what to give up from each SyncGroup response, so only a revocation that they
+        # were told about has to wait for their confirmation.
         is_done = owned is None or owned.fit(before)
         is_guest_behind = name in update.guests and before.state != MemberState.UNREVOKED
         after = update.reconcile(before) if is_done or is_guest_behind else before
         while owned is not None and after.state == MemberState.UNREVOKED and owned.fit(after):
-            after = update.reconcile(after)  # it never had what it would have to give up
+            after = update.reconcile(after)  # the client never owned the partitions to revoke
         if after != before:
             update.members[name] = after
         return update.members[name]
@@ -361,7 +365,7 @@ class GroupCoordinator:
     def _leave_for_a_while(
         self, update: GroupUpdate, instance_id: str, now_ms: int
     ) -> Decision[GroupHeartbeatResponse]:
-        """A static member leaves, and keeps its partitions for a session."""
+        """Mark a static member as away. It keeps its partitions for one session timeout."""
         member_id = update.static[instance_id].member_id
         update.set_static(instance_id, StaticMember(member_id, is_away=True))
         update.reconcile_absent(member_id)
@@ -369,8 +373,7 @@ class GroupCoordinator:
         return Decision(update.commands(), _LEFT)
 
     def is_up_to_date(self, staged: GroupsState, group_id: str, member_id: str) -> bool:
-        """Whether a delayed heartbeat of this member, decided again, would still have nothing new in its
-        answer."""
+        """Return True if deciding this member's delayed heartbeat again would still produce nothing new."""
         group = staged.groups.get(group_id)
         member = group.members.get(member_id) if group is not None else None
         return group is not None and member is not None and has_reached_target(member, group.epoch)
@@ -386,7 +389,7 @@ class GroupCoordinator:
                 self.renew_session(group.group_id, member, now_ms)
 
     def renew_session(self, group_id: str, member: Member, now_ms: int, connection: Hashable = None) -> None:
-        """The member is alive."""
+        """Extend a member's session, and set or clear its deadline for revoking partitions."""
         key = group_id, member.member_id
         deadline_ms = now_ms + member.session_timeout_ms
         session = self._sessions.get(key)
@@ -405,10 +408,11 @@ class GroupCoordinator:
             heappush(self._due, (session.due_ms, *key))
 
     def expect_call(self, group_id: str, member_id: str, now_ms: int, *, is_next: bool = False) -> None:
-        """A guest has its rebalance timeout to send JoinGroup or SyncGroup.
+        """Give a classic member its rebalance timeout to send JoinGroup or SyncGroup.
 
         Args:
-            is_next: it has sent the one, and the other is next. Otherwise the time goes on that has begun.
+            is_next: True to restart the timeout, because the member has sent JoinGroup and SyncGroup is due
+                next. Otherwise a timeout that is already running continues.
         """
         session = self._sessions[group_id, member_id]
         if session.call_by_ms is None or is_next:
@@ -416,12 +420,13 @@ class GroupCoordinator:
             heappush(self._due, (session.due_ms, group_id, member_id))
 
     def expect_no_call(self, group_id: str, member_id: str) -> None:
-        """A guest has sent what the group has waited for."""
+        """Clear a classic member's rebalance deadline, because it has sent the expected request."""
         self._sessions[group_id, member_id].call_by_ms = None
 
     def connection_lost(self, connection: Hashable, now_ms: int) -> None:
-        """Members whose last heartbeat came on this connection have ``BROKEN_SESSION_MS`` left for the next
-        one."""
+        """Shorten to ``BROKEN_SESSION_MS`` the sessions of members whose last heartbeat used this
+        connection.
+        """
         for key, session in self._sessions.items():
             if session.connection == connection and session.deadline_ms > now_ms + BROKEN_SESSION_MS:
                 session.deadline_ms = now_ms + BROKEN_SESSION_MS
@@ -429,7 +434,7 @@ class GroupCoordinator:
 
     @property
     def due_ms(self) -> int | None:
-        """When to call :meth:`expire` next; None if there are no sessions."""
+        """The time at which to call :meth:`expire` next, or None if there are no sessions."""
         return self._due[0][0] if self._due else None
 
     def expire(self, staged: GroupsState, now_ms: int, view: TopicView) -> tuple[Command, ...]:
@@ -474,8 +479,8 @@ class GroupCoordinator:
         """Delete a group.
 
         Raises:
-            UnknownGroup, GroupNotEmpty.
-            UnstableOffsets: an open transaction has offsets of the group.
+            UnknownGroup, GroupNotEmpty: The group does not exist, or still has members.
+            UnstableOffsets: An open transaction has pending offsets for the group.
         """
         command = DeleteGroup(request.group_id)
         raise_refusal(staged.check(command))
@@ -487,8 +492,8 @@ class GroupCoordinator:
         """Describe groups.
 
         Args:
-            machine: the applied state.
-            find: finds topics by their names.
+            machine: The applied state.
+            find: Looks up a topic by name.
         """
 
         def describe_one(group: Group, offsets: list[GroupOffset], pending: list[Key]) -> GroupRow:
@@ -511,16 +516,19 @@ class GroupCoordinator:
 
 
 def has_reached_target(member: Member, epoch: int) -> bool:
-    """Whether the member has its target assignment of the group's epoch."""
+    """Return True if the member has its full target assignment for the given group epoch."""
     return member.state == MemberState.STABLE and member.epoch == epoch
 
 
 def _check_instance(
     update: GroupUpdate, request: GroupHeartbeatRequest, instance_id: str, protocols: Protocols | None
 ) -> StaticMember | None:
-    """The member for which the instance id in a request stands. It has to be the one that sends the request,
-    unless that joins and the other one has left. Classic members do not say that they leave for a while, so
-    nobody waits for that if one of the two is a guest."""
+    """Return the member that currently holds the request's instance id, if any.
+
+    That member must be the sender, unless the sender is joining and the previous holder has left. Classic
+    members do not announce a temporary leave, so this condition is waived if either of the two is a classic
+    member.
+    """
     member_id, static = request.member_id, update.static.get(instance_id)
     is_joining = request.member_epoch == JOIN_EPOCH
     if static is None:

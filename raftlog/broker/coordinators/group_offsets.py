@@ -1,6 +1,7 @@
-"""The decisions of a group coordinator about offsets: who may commit them, which ones belong to an open
-transaction, and when they expire. Pure functions; ``raftlog.broker.coordinators.group_coordinator`` says how
-a replica uses them.
+"""The group coordinator's decisions about committed offsets, as pure functions.
+
+They determine who may commit offsets, which offsets belong to an open transaction, and when offsets expire.
+``raftlog.broker.coordinators.group_coordinator`` explains how a replica uses them.
 """
 
 from __future__ import annotations
@@ -47,36 +48,39 @@ EMPTY: Final = Empty()
 
 A = TypeVar("A")
 FindTopic: TypeAlias = Callable[[str], "tuple[bytes, int] | None"]
-"""name -> (topic id, number of partitions), or None."""
+"""Looks up a topic by name, and returns (topic id, number of partitions) or None."""
 
 
 class GroupRefusal(RaftlogError):
-    """The coordinator refuses a request of a Kafka client. Details: reason, which is the name of Kafka's
-    error code; member_id, if the client has to use that one."""
+    """The group coordinator rejected a Kafka client's request.
+
+    Details: ``reason`` is the name of Kafka's error code. ``member_id``, if present, is the id that the
+    client must use.
+    """
 
 
 def refusal(reason: str, message: str, **details: Any) -> GroupRefusal:
-    """A refusal with Kafka's error code of that name."""
+    """Create a GroupRefusal for the Kafka error code named ``reason``."""
     return GroupRefusal(message, reason=reason, **details)
 
 
 @dataclass(frozen=True, slots=True)
 class Decision(Generic[A]):
-    """The commands to log, and the answer to send once they are committed."""
+    """The commands to log, and the response to send once they are committed."""
 
     commands: tuple[Command, ...]
     answer: A
     news: bool = True
-    """Whether the answer contains something that the member does not know yet."""
+    """True if the response contains something that the member does not know yet."""
 
 
 def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]:
-    """Commit offsets, except those for which a later commit of the same member arrived first.
+    """Commit offsets, skipping those for which a later commit from the same member has already arrived.
 
     Raises:
-        StaleMember: the member was removed, is at another epoch, or does not own one of the partitions.
-        GroupNotEmpty: the request is of NO_MEMBER, but the group has members.
-        ConfigError: an offset is negative, or metadata is too long.
+        StaleMember: The member was removed, has another epoch, or does not own one of the partitions.
+        GroupNotEmpty: The request comes from a non-member (NO_MEMBER), but the group has members.
+        ConfigError: An offset is negative, or its metadata is too long.
     """
     group_id, epoch, order = request.group_id, request.member_epoch, request.order
     new = _new_offsets(group_id, request.offsets)
@@ -96,15 +100,17 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
 def put(
     staged: GroupsState, group_id: str, offsets: Sequence[GroupOffset], epoch: int
 ) -> tuple[Command, ...]:
-    """Commit offsets of somebody who may do so. A negative one says that there is none, as KafkaJS does to
-    begin anew: what was committed for the partition is deleted.
+    """Return the commands that commit offsets for a client whose membership was already checked.
+
+    A negative offset deletes the partition's committed offset. KafkaJS uses this to start over.
 
     Args:
-        epoch: epoch or generation of the member; -1: it is none.
+        epoch: The member's epoch or generation, or -1 if the client is not a member.
 
     Raises:
-        ConfigError: as :func:`commit`, but for negative offsets.
-        UnstableOffsets: an open transaction has an offset for a partition that is to have none.
+        ConfigError: As for :func:`commit`, except that negative offsets are allowed.
+        UnstableOffsets: An open transaction has a pending offset for a partition whose offset would be
+            deleted.
     """
     new = _new_offsets(group_id, (each for each in offsets if each.offset >= 0))
     commands: list[Command] = [PutOffsets(group_id, new, epoch)] if new else []
@@ -117,12 +123,13 @@ def put(
 
 
 def stage(staged: GroupsState, request: StageOffsetsRequest) -> Decision[Empty]:
-    """Store offsets that are committed when the transaction commits, except those for which a later request
-    of the same member arrived first.
+    """Store offsets that take effect when the transaction commits.
+
+    Offsets for which a later request from the same member has already arrived are skipped.
 
     Raises:
-        StaleMember, GroupNotEmpty, ConfigError: as :func:`commit`.
-        ProducerFenced, InvalidTransaction: the transaction of the producer's epoch has ended.
+        StaleMember, GroupNotEmpty, ConfigError: As for :func:`commit`.
+        ProducerFenced, InvalidTransaction: The transaction of this producer epoch has ended.
     """
     group_id, producer_id, order = request.group_id, request.producer_id, request.order
     new = _new_offsets(group_id, request.offsets)
@@ -142,14 +149,16 @@ def stage_numbered(
     transaction: Identity,
     number: int,
 ) -> tuple[Command, ...]:
-    """Store offsets of somebody who may do so, until the transaction of this number commits.
+    """Return the commands that store offsets until the transaction with this number commits.
+
+    The caller has already checked the client's membership.
 
     Args:
-        epoch: epoch or generation of the member; -1: it is none.
+        epoch: The member's epoch or generation, or -1 if the client is not a member.
 
     Raises:
-        ConfigError: as :func:`commit`.
-        ProducerFenced, InvalidTransaction: the transaction has ended.
+        ConfigError: As for :func:`commit`.
+        ProducerFenced, InvalidTransaction: The transaction has ended.
     """
     new = _new_offsets(group_id, offsets)
     command = StageOffsets(group_id, *transaction, new, member_epoch=epoch)
@@ -160,11 +169,11 @@ def stage_numbered(
 
 
 def end(staged: GroupsState, marker: Marker) -> Decision[Empty]:
-    """Apply a marker: the producer's transaction has committed or aborted.
+    """Handle the marker of a committed or aborted transaction.
 
     Raises:
-        StaleCoordinator, ProducerFenced, InvalidTransaction: the marker is outdated, or contradicts an
-            earlier one.
+        StaleCoordinator, ProducerFenced, InvalidTransaction: The marker is outdated, or contradicts an
+        earlier one.
     """
     fields = marker.producer_id, marker.epoch, marker.coordinator_epoch, marker.commit
     number = marker.number
@@ -177,13 +186,13 @@ def end(staged: GroupsState, marker: Marker) -> Decision[Empty]:
 
 
 def fetch(machine: GroupsState, request: OffsetFetchRequest) -> OffsetFetchResponse:
-    """Committed offsets.
+    """Return a group's committed offsets.
 
     Args:
-        machine: the applied state.
+        machine: The applied state.
 
     Raises:
-        UnstableOffsets: an open transaction may change them; ask again.
+        UnstableOffsets: An open transaction may change the offsets. The client should retry.
     """
     known = machine.offsets.get(request.group_id, {})
     keys = known if request.partitions is None else dict.fromkeys(request.partitions)
@@ -197,12 +206,12 @@ def delete(staged: GroupsState, request: DeleteOffsetsRequest, find: FindTopic) 
     """Delete committed offsets.
 
     Args:
-        find: finds topics by their names.
+        find: Looks up a topic by name.
 
     Raises:
-        UnknownGroup.
-        GroupNotEmpty: a member subscribes to one of the topics.
-        UnstableOffsets: an open transaction has an offset for one of the partitions.
+        UnknownGroup: The group does not exist.
+        GroupNotEmpty: A member subscribes to one of the topics.
+        UnstableOffsets: An open transaction has a pending offset for one of the partitions.
     """
     group = staged.group(request.group_id)
     read = read_topics(staged, group.group_id, find)
@@ -217,14 +226,14 @@ def delete(staged: GroupsState, request: DeleteOffsetsRequest, find: FindTopic) 
 
 
 def check_epoch(staged: GroupsState, group_id: str, member_id: str, epoch: int) -> None:
-    """Raise StaleMember unless a member has this epoch."""
+    """Raise StaleMember unless the member exists and has this epoch."""
     member = staged.group(group_id).members.get(member_id)
     if member is None or member.epoch != epoch:
         raise stale_member(group_id, member_id, member)
 
 
 def read_topics(staged: GroupsState, group_id: str, find: FindTopic) -> set[bytes] | None:
-    """The ids of the topics to which members of the group subscribe; None if only the members know them."""
+    """Return the ids of the topics that the group subscribes to, or None if the subscriptions are opaque."""
     classic, group = staged.classic.get(group_id), staged.groups[group_id]
     if classic is None or not classic.members:
         return {topic_id for topic_id, _ in group.topics.values()} if group.members else set()
@@ -238,17 +247,16 @@ def read_topics(staged: GroupsState, group_id: str, find: FindTopic) -> set[byte
 
 
 def expire(staged: GroupsState, before_ms: int, producers_before_ms: int) -> tuple[Command, ...]:
-    """Delete what has expired; to be called now and then.
+    """Return the commands that delete expired offsets, groups and transactions. Call this periodically.
 
-    Offsets expire when they are older than ``before_ms`` and their group has had no members since then, or
-    has members of which none subscribes to the topic. Offsets that an open transaction is about to replace
-    stay, because the group must still exist when the transaction ends
-    (https://github.com/redpanda-data/redpanda/issues/31483). A group without members and offsets is deleted
-    too. Offsets of groups with classic members stay.
+    An offset expires when it is older than ``before_ms`` and either its group has been empty since then or no
+    member subscribes to its topic. Offsets that an open transaction is about to replace are kept, because the
+    group must still exist when the transaction ends (https://github.com/redpanda-data/redpanda/issues/31483).
+    A group without members or offsets is deleted too. Groups with classic members keep their offsets.
 
     Args:
-        before_ms: a leader time.
-        producers_before_ms: the leader time before which ended transactions are forgotten.
+        before_ms: The log time before which offsets count as old.
+        producers_before_ms: The log time before which ended transactions are forgotten.
     """
     commands: list[Command] = []
     held = {key for pending in staged.pending.values() for key in pending.offsets}
@@ -291,8 +299,9 @@ def check_id(what: str, name: str) -> None:
 
 
 def stale_member(group_id: str, member_id: str, member: Member | None) -> StaleMember:
-    """The error for a request with an epoch other than the member's. ``member`` is None if there is no such
-    member."""
+    """Create the error for a request with the wrong member epoch. ``member`` is None for an unknown
+    member.
+    """
     if member is None:
         return StaleMember(f"{member_id!r} is not a member of group {group_id!r}", member_epoch=LEAVE_EPOCH)
     return StaleMember(
@@ -301,7 +310,7 @@ def stale_member(group_id: str, member_id: str, member: Member | None) -> StaleM
 
 
 def offset_row(key: Key, offset: Offset) -> GroupOffset:
-    """Convert an offset to its form in rpcs."""
+    """Convert a stored offset to the form used in responses."""
     return GroupOffset(*key, offset.offset, offset.leader_epoch, offset.metadata)
 
 
@@ -333,7 +342,7 @@ def _check_member(
 def _not_overtaken(
     new: Iterable[NewOffset], last: Callable[[Key], Offset | None], order: int, member_epoch: int
 ) -> tuple[NewOffset, ...]:
-    """The offsets for which ``last`` has no later commit of the same member."""
+    """Return the offsets for which ``last`` has no later commit from the same member."""
     return tuple(
         each
         for each in new

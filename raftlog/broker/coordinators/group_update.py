@@ -1,7 +1,7 @@
-"""Changes to a group whose coordinator assigns the partitions, while they are decided.
+"""Builds up the changes to a KIP-848 group, whose coordinator assigns the partitions, during one decision.
 
-A group may have *guests*, which speak the classic protocol (``guests.py``). When the last other member has
-left, they go on as a classic group.
+Such a group may also have members that use the classic protocol (``guests.py``). When the last KIP-848 member
+leaves, they continue as a classic group.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ from raftlog.state.groups import (
 
 @dataclass(frozen=True, slots=True)
 class TopicView:
-    """The topics in this broker's metadata.
+    """A view of the topics in this broker's metadata.
 
     Args:
-        version: the applied index of the metadata.
-        find: name -> (topic id, number of partitions), or None.
-        names: returns the names of all topics.
+        version: The applied index of the metadata.
+        find: Looks up a topic by name, and returns (topic id, number of partitions) or None.
+        names: Returns the names of all topics.
     """
 
     version: int
@@ -60,13 +60,13 @@ class TopicView:
 
 
 class GroupUpdate:
-    """The changes to one group while they are decided.
+    """A mutable working copy of one group, which collects the changes of one decision.
 
     Args:
-        group: the group.
-        static: its static members.
-        guests: its members that speak the classic protocol.
-        committed: the partitions for which it has committed offsets.
+        group: The group before the changes.
+        static: The group's static members, by instance id.
+        guests: The protocols of the members that use the classic protocol, by member id.
+        committed: The partitions for which the group has committed offsets.
     """
 
     def __init__(
@@ -79,11 +79,11 @@ class GroupUpdate:
         self.group = group
         self._committed = committed
         self._added: dict[Key, None] = {}
-        """Partitions that its topics have got since the group began to read them."""
+        """The partitions that were added to the group's topics after it began reading them."""
         self.static = dict(static)
         self.guests = dict(guests)
         self.changed_static: dict[str, StaticMember] = {}
-        """The instance ids that now stand for other members, or whose members left or came back."""
+        """The instance ids that now belong to another member, or whose member has left or come back."""
         self.changed_guests: dict[str, Protocols] = {}
         self.was_classic = False
         self.members = dict(group.members)
@@ -94,14 +94,16 @@ class GroupUpdate:
 
     @classmethod
     def of(cls, staged: GroupsState, group_id: str) -> GroupUpdate:
-        """Begin to change a group, which need not exist yet."""
+        """Start an update of a group, which need not exist yet."""
         group = staged.groups.get(group_id) or Group(group_id, staged.epoch_floor)
         committed = staged.offsets.get(group_id, ())
         return cls(group, staged.static.get(group_id, {}), staged.guests.get(group_id, {}), committed)
 
     def assign_partitions(self, view: TopicView) -> None:
-        """Begin a new epoch with a new target assignment for every member. A group without members remembers
-        its topics, so that it is known later which partitions were added."""
+        """Start a new group epoch with a new target assignment for every member.
+
+        An empty group remembers its topics, so that partitions added in the meantime can be recognised later.
+        """
         self.epoch += 1
         if not self.members:
             return
@@ -133,15 +135,16 @@ class GroupUpdate:
                 self.reconcile_absent(static.member_id)
 
     def is_outdated(self, topics: Sequence[str], view: TopicView) -> bool:
-        """Whether these topics have changed since the target assignments were computed."""
+        """Return True if these topics have changed since the target assignments were computed."""
         if view.version < self.topics_version:
             return False
         names = resolve(topics, {*view.names(), *self.topics} if any(map(is_pattern, topics)) else ())
         return any(view.find(name) != self.topics.get(name) for name in names)
 
     def reconcile(self, member: Member) -> Member:
-        """Take a member one step towards its target assignment. Called when it has carried out its current
-        one."""
+        """Move a member one step towards its target assignment, once it has adopted its current
+        assignment.
+        """
         if member.state == MemberState.STABLE and member.epoch == self.epoch:
             return member
         held, target = set(keys_of(member.assigned)), set(keys_of(member.target))
@@ -168,17 +171,17 @@ class GroupUpdate:
         )
 
     def reconcile_absent(self, member_id: str) -> None:
-        """Take a member that reads nothing to its target assignment, as far as others have released it."""
+        """Move a static member that is away straight to its target, as far as others have released it."""
         member = self.reconcile(self.members[member_id])
         self.members[member_id] = self.reconcile(member) if member.state == MemberState.UNREVOKED else member
 
     def set_static(self, instance_id: str, static: StaticMember) -> None:
-        """From now on the instance id stands for this member."""
+        """Record that the instance id now belongs to this member."""
         if self.static.get(instance_id) != static:
             self.static[instance_id] = self.changed_static[instance_id] = static
 
     def set_guest(self, member_id: str, protocols: Protocols) -> None:
-        """From now on the member speaks the classic protocol, with these assignors."""
+        """Record that the member uses the classic protocol and supports these assignors."""
         if self.guests.get(member_id) != protocols:
             self.guests[member_id] = self.changed_guests[member_id] = protocols
 
@@ -191,15 +194,22 @@ class GroupUpdate:
         return held
 
     def without(self, member_ids: Iterable[str], view: TopicView) -> tuple[Command, ...]:
-        """Remove members: their partitions are free at once, and their commits are refused."""
+        """Remove members and return the resulting commands.
+
+        Their partitions become free at once, and their offset commits are rejected.
+        """
         for member_id in member_ids:
             del self.members[member_id]
         self.assign_partitions(view)
         return self.commands()
 
     def commands(self) -> tuple[Command, ...]:
-        """The changes as one command, or none if nothing changed. Before it, the group begins in partitions
-        that were added: at their first record, wherever its members begin in others."""
+        """Return the commands that log the changes. The group's changes, if any, are a single command.
+
+        If partitions were added to the subscribed topics, a command that commits offset 0 for them comes
+        first. The group thus reads new partitions from their first record, wherever its members would
+        otherwise start.
+        """
         added = tuple(NewOffset(*key, 0) for key in self._added if key not in self._committed)
         begun = (PutOffsets(self.group.group_id, added),) if added else ()
         return (*begun, *self._changes())
@@ -226,7 +236,10 @@ class GroupUpdate:
         return (change,)
 
     def _become_classic(self) -> BecomeClassicGroup:
-        """Only guests are left. They go on at the epoch that they know, and join again."""
+        """Convert the group to a classic group, because only classic members are left.
+
+        The members keep the epoch that they know until they rejoin.
+        """
         names = {topic[0]: name for name, topic in (*self.group.topics.items(), *self.topics.items())}
         instances = {each.member_id: instance_id for instance_id, each in self.static.items()}
         protocols = [self.guests[member_id] for member_id in self.members]
@@ -255,22 +268,23 @@ class GroupUpdate:
 
 
 def held_by(member: Member) -> Assignment:
-    """The partitions that no other member may have, because this one does."""
+    """Return all partitions that the member owns, including those that it is still revoking."""
     return assignment_of((*keys_of(member.assigned), *keys_of(member.revoking)))
 
 
 def from_classic(
     staged: GroupsState, group_id: str, view: TopicView, present: Collection[str] | None = None
 ) -> GroupUpdate:
-    """Begin to change a classic group, whose members become guests. They keep what they read, until they have
-    heard of their new assignment.
+    """Start an update that converts a classic group to a mixed group.
+
+    The classic members keep their partitions until they learn of their new assignment.
 
     Args:
-        present: the members that are still there. The group is not logged when one leaves, but when the
-            others have joined again. None: all.
+        present: The ids of the members that are still in the group, or None for all logged members. The two
+            can differ, because a departure is only logged once the others have rejoined.
 
     Raises:
-        GroupNotEmpty: its members assign something else than the partitions of topics.
+        GroupNotEmpty: The members assign something other than topic partitions.
     """
     classic, group = staged.classic[group_id], staged.groups[group_id]
     update = GroupUpdate(group, committed=staged.offsets.get(group_id, ()))
@@ -278,7 +292,7 @@ def from_classic(
     taken: set[Key] = set()
 
     def take(partitions: Mapping[str, Iterable[int]]) -> set[Key]:
-        """These partitions, except what another member has."""
+        """Claim and return those of the partitions that exist and that no other member has claimed."""
         found: set[Key] = set()
         for name, numbers in partitions.items():
             topic_id, count = view.find(name) or (b"", 0)
@@ -322,5 +336,5 @@ def from_classic(
 
 
 def topics_of(names: Iterable[str]) -> tuple[str, ...]:
-    """The subscription of a guest, who can only name topics."""
+    """Return a classic member's subscription, which may contain only topic names and no patterns."""
     return tuple(sorted({name for name in names if not is_pattern(name)}))

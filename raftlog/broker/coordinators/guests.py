@@ -1,28 +1,28 @@
-"""The decisions of a group coordinator about *guests*: members that speak Kafka's classic protocol in a
-group whose coordinator assigns the partitions. So a group can change its protocol member by member (KIP-848,
-"online upgrade and downgrade"). ::
+"""The group coordinator's decisions for the classic members of a mixed group.
 
-    members that speak          the group is                          a change
-    the classic protocol only   classic                               a member of the other protocol joins:
-            |                                                         the classic members become guests
-            v
-    both                        of KIP-848, in both protocols
-            |
-            v
-    the newer protocol only     of KIP-848                            the last guest leaves
-    the classic protocol only   classic again                         the last other member leaves: the guests
-                                                                      join again, and one of them assigns
+A *mixed* group is a KIP-848 group, whose coordinator assigns the partitions, in which some members still use
+Kafka's classic protocol. This lets a group switch protocols one member at a time (KIP-848, "online upgrade
+and downgrade"). ::
 
-A guest sends what it always sends, and its requests mean something else here:
+    classic group
+        |   a KIP-848 member joins
+        v
+    mixed group -----> KIP-848 group    when the last classic member leaves
+        |
+        '------------> classic group    when the last KIP-848 member leaves: the classic members
+                                        rejoin, and one of them assigns the partitions
 
-- JoinGroup says to which topics it subscribes, and which partitions it owns, as a heartbeat does for other
-  members. It is answered at once, with the member's epoch as the generation. No member is named as the
-  leader, so nobody sends an assignment.
-- SyncGroup asks for the partitions that the member has.
-- Heartbeat is refused with REBALANCE_IN_PROGRESS when there is something new for the member: then it joins
-  again. It has its rebalance timeout for that, and again for SyncGroup, or is removed.
+A classic member sends its usual requests, but in a mixed group they have a different meaning:
 
-The rules are those of Apache Kafka, for ``group.consumer.migration.policy=bidirectional``.
+- JoinGroup reports the subscribed topics and the owned partitions, as a heartbeat does for KIP-848 members.
+  The response is immediate, and has the member epoch as the generation. It names no group leader, so no
+  member sends an assignment.
+- SyncGroup requests the member's current partitions.
+- Heartbeat fails with REBALANCE_IN_PROGRESS when there is something new for the member, which makes it
+  rejoin. The member must send JoinGroup and then SyncGroup, each within its rebalance timeout, or it is
+  removed.
+
+The rules are those of Apache Kafka with ``group.consumer.migration.policy=bidirectional``.
 """
 
 from __future__ import annotations
@@ -58,11 +58,13 @@ _NO_LEADER: Final = ""
 
 
 class Guests:
-    """Decides about the guests of one ``__groups`` partition. ``staged`` is as for GroupCoordinator.
+    """Makes the decisions for classic members of KIP-848 groups in one ``__groups`` partition.
+
+    As in GroupCoordinator, ``staged`` is the leader's state including uncommitted entries.
 
     Args:
-        coordinator: decides about the other members, and keeps the sessions of all.
-        new_suffix: returns a random text, which makes member ids unique.
+        coordinator: Makes the decisions for KIP-848 members, and tracks the sessions of all members.
+        new_suffix: Returns a random string that makes a member id unique.
     """
 
     def __init__(self, coordinator: GroupCoordinator, new_suffix: Callable[[], str]) -> None:
@@ -72,7 +74,7 @@ class Guests:
     def join(
         self, staged: GroupsState, request: JoinRequest, now_ms: int, view: TopicView
     ) -> Decision[Joined]:
-        """JoinGroup: a classic member joins the group, or joins again for its new assignment.
+        """Handle JoinGroup from a classic member that is new, or is rejoining to get its new assignment.
 
         Raises:
             GroupRefusal, ConfigError.
@@ -128,7 +130,7 @@ class Guests:
     def sync(
         self, staged: GroupsState, request: SyncRequest, now_ms: int, view: TopicView
     ) -> Decision[Synced]:
-        """SyncGroup: a guest asks for its assignment.
+        """Handle SyncGroup, with which a classic member requests its assignment.
 
         Raises:
             GroupRefusal.
@@ -160,10 +162,10 @@ class Guests:
         now_ms: int,
         view: TopicView,
     ) -> Decision[GroupRefusal | None]:
-        """Heartbeat: a guest is alive. The answer is a refusal if it has to join again.
+        """Handle a classic member's Heartbeat. The response is an error if the member must rejoin.
 
         Raises:
-            GroupRefusal: it is no guest of this generation.
+            GroupRefusal: The sender is not a classic member with this generation.
         """
         member = self._find(staged, group_id, name, generation, now_ms)
         update = GroupUpdate.of(staged, group_id)
@@ -177,8 +179,12 @@ class Guests:
     def leave(
         self, staged: GroupsState, group_id: str, names: Sequence[MemberName], view: TopicView
     ) -> Decision[list[GroupRefusal | None]]:
-        """LeaveGroup: guests leave, or an operator removes members of either protocol. Static ones may be
-        named by their instance id alone. The answer says for each name why it was refused, or None."""
+        """Handle LeaveGroup, with which classic members leave or an operator removes members of either
+        protocol.
+
+        A static member may be identified by its instance id alone. For each name, the response has the error,
+        or None on success.
+        """
         results: list[GroupRefusal | None] = []
         leaving: dict[str, None] = {}
         for name in names:
@@ -193,13 +199,13 @@ class Guests:
     def check_commit(
         self, staged: GroupsState, group_id: str, name: MemberName, generation: int, now_ms: int
     ) -> None:
-        """Raise GroupRefusal unless this guest may commit offsets now."""
+        """Raise GroupRefusal unless this classic member may commit offsets now."""
         self._find(staged, group_id, name, generation, now_ms)
 
     def _find(
         self, staged: GroupsState, group_id: str, name: MemberName, generation: int, now_ms: int
     ) -> Member:
-        """The guest of that name, whose session is renewed."""
+        """Return the named classic member, after checking its generation and renewing its session."""
         guests = staged.guests.get(group_id, {})
         member = staged.groups[group_id].members[_member_id(staged, group_id, name, guests)]
         if generation != member.epoch:
@@ -213,7 +219,7 @@ class Guests:
 
 
 def _member_id(staged: GroupsState, group_id: str, name: MemberName, members: Container[str]) -> str:
-    """The id of that one of these members who has this name."""
+    """Resolve ``name`` to a member id, and raise GroupRefusal unless it is one of ``members``."""
     member_id = name.member_id
     if name.instance_id is not None:
         known: StaticMember | None = staged.static.get(group_id, {}).get(name.instance_id)
@@ -226,14 +232,21 @@ def _member_id(staged: GroupsState, group_id: str, name: MemberName, members: Co
 
 
 def _has_news(update: GroupUpdate, member: Member) -> bool:
-    """Whether a guest has to give up partitions, or would get all that it waits for if it joined again."""
+    """Return True if a classic member should rejoin.
+
+    That is the case if it is behind the group epoch, must give up partitions, or would now get all the
+    partitions that it is waiting for.
+    """
     if member.epoch < update.epoch or member.state == MemberState.UNREVOKED:
         return True
     return member.state == MemberState.UNRELEASED and update.reconcile(member).state != MemberState.UNRELEASED
 
 
 def _check_protocols(staged: GroupsState, request: JoinRequest) -> None:
-    """Raise unless all guests know one of the request's assignors: they need it when only guests are left."""
+    """Raise GroupRefusal unless all classic members support one of the request's assignors and there is room.
+
+    A common assignor is needed when the group becomes classic again.
+    """
     name, group_id = request.name, request.group_id
     former = staged.static.get(group_id, {}).get(name.instance_id or "")
     own = {name.member_id, former.member_id if former is not None else ""}

@@ -1,11 +1,12 @@
-"""Share groups of Kafka clients (KIP-932): who is a member, and of which partitions it gets records.
+"""The membership and partition assignment of Kafka share groups (KIP-932).
 
-A share group is a queue of tasks, and its members are workers. What they have and have done is known by the
-leaders of the partitions (``raftlog/broker/partitions/deliveries.py``). So nothing is lost with a
-coordinator, which keeps the members in memory only. Whoever is not known to a new one joins again.
+A share group is a task queue, and its members are workers. The partition leaders track which records each
+worker holds and has finished (``raftlog/broker/partitions/deliveries.py``). The coordinator therefore keeps
+the members only in memory, and nothing is lost if it fails. Members that the new coordinator does not know
+simply rejoin.
 
-Several members share a partition. As a slow member must not hold up others, each gets all partitions of its
-topics, unless they are very many. ::
+Several members share a partition. So that a slow member does not hold up the others, each member gets all
+partitions of its topics, unless there are very many. ::
 
     12 partitions, 3 members      200 partitions, 3 members
     0 ............ 11             0 ............................ 199
@@ -24,19 +25,23 @@ from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH
 from raftlog.state.groups import Assignment
 
 MEMBERS_MAX: Final = 200
-"""Of one group, as in Kafka."""
+"""The maximum number of members in one share group, as in Kafka."""
 PARTITIONS_MAX: Final = 64
-"""Members with more partitions get a part of them. Each ShareFetch looks at all that a member has."""
+"""A member whose topics have more partitions than this gets only a subset of them.
+
+The limit exists because each ShareFetch checks all of the member's partitions.
+"""
 
 
 @dataclass(slots=True)
 class ShareMember:
-    """A member.
+    """A member of a share group.
 
     Attributes:
-        epoch: of the group when the member last heard of its assignment.
-        before: the epoch before that: the answer with the newer one may have been lost.
-        ends_ms: when its session ends.
+        epoch: The group epoch at which the member was last told its assignment.
+        before: The member's previous epoch, which is still accepted because the last response may have been
+            lost.
+        ends_ms: When the member's session expires.
     """
 
     member_id: str
@@ -52,19 +57,19 @@ class ShareMember:
 
 @dataclass(slots=True)
 class ShareGroup:
-    """A group that has members."""
+    """A share group that has at least one member."""
 
     epoch: int = 0
     members: dict[str, ShareMember] = field(default_factory=dict)
     targets: dict[str, Assignment] = field(default_factory=dict)
-    """What each member is to have."""
+    """Each member's target assignment, by member id."""
     view_version: int = -1
-    """Of the metadata by which that was decided."""
+    """The metadata version that ``targets`` was computed from, or -1 if it must be recomputed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShareHeartbeat:
-    """What a member says. ``topics`` and ``rack`` are None if they have not changed."""
+    """A share group member's heartbeat. ``topics`` and ``rack`` are None if they have not changed."""
 
     group_id: str
     member_id: str
@@ -83,7 +88,7 @@ class ShareGroups:
         self._groups: dict[str, ShareGroup] = {}
 
     def find(self, group_id: str, now_ms: int) -> ShareGroup | None:
-        """A group; None if it has no members."""
+        """Remove the group's expired members and return the group, or None if it has no members."""
         group = self._groups.get(group_id)
         if group is None:
             return None
@@ -92,7 +97,7 @@ class ShareGroups:
         return group if group.members else None
 
     def names(self, now_ms: int) -> list[str]:
-        """The groups that have members."""
+        """Return the ids of the share groups that have members."""
         return [group_id for group_id in list(self._groups) if self.find(group_id, now_ms) is not None]
 
     def _remove(self, group_id: str, group: ShareGroup, members: Iterable[str]) -> None:
@@ -106,18 +111,18 @@ class ShareGroups:
     def heartbeat(
         self, request: ShareHeartbeat, now_ms: int, view: TopicView
     ) -> tuple[int, Assignment | None]:
-        """A member joins, stays or leaves.
+        """Handle a heartbeat, with which a member joins, stays in or leaves a share group.
 
         Returns:
-            (the member's epoch, its partitions if it has to hear them).
+            The member's epoch, and its assignment if that needs to be sent, or else None.
 
         Raises:
-            GroupRefusal: it is unknown, has another epoch, or the group is full.
+            GroupRefusal: The member is unknown or has another epoch, or the group is full.
         """
         group_id, member_id = request.group_id, request.member_id
         group = self.find(group_id, now_ms)
         if group is None and request.epoch == JOIN_EPOCH:
-            self.names(now_ms)  # forget groups that nobody asks for any more
+            self.names(now_ms)  # called for its side effect of dropping abandoned groups
             group = self._groups[group_id] = ShareGroup()
         member = None if group is None else group.members.get(member_id)
         if group is None or (member is None and request.epoch != JOIN_EPOCH):
@@ -159,7 +164,7 @@ class ShareGroups:
 
 
 def _assign(members: Iterable[ShareMember], view: TopicView) -> dict[str, Assignment]:
-    """The partitions of each member."""
+    """Compute each member's partitions."""
     members = sorted(members, key=lambda each: each.member_id)
     subscribers: dict[str, dict[str, int]] = {}
     for member in members:
@@ -179,13 +184,13 @@ def _assign(members: Iterable[ShareMember], view: TopicView) -> dict[str, Assign
 
 
 def _part(position: int, subscribers: int, count: int, total: int) -> tuple[int, ...]:
-    """The partitions of one of a topic's subscribers. The parts of all cover the topic.
+    """Return one subscriber's share of a topic's partitions. The shares together cover the topic.
 
     Args:
-        position: which of the subscribers it is.
-        subscribers: how many there are.
-        count: the topic's partitions.
-        total: those of all topics that this member reads.
+        position: The subscriber's index among the topic's subscribers.
+        subscribers: The number of subscribers.
+        count: The number of partitions in the topic.
+        total: The number of partitions in all topics that this member subscribes to.
     """
     if total <= PARTITIONS_MAX:
         return tuple(range(count))

@@ -1,11 +1,11 @@
 """Subscriptions to all topics whose names match a regular expression (KIP-848).
 
-Such a subscription is stored among the names of a member's topics, as ``re2:`` and the expression. No topic
-has a colon in its name. Expressions are RE2's, as in Kafka: whatever a client sends, matching takes linear
-time.
+Such a subscription is stored among the member's topic names as a *pattern*: ``re2:`` followed by the
+expression. This is unambiguous, because topic names cannot contain a colon. As in Kafka, expressions use RE2,
+so matching takes linear time whatever a client sends.
 
-A member who may not see every topic gets the matching ones that it may see. They are chosen anew with each of
-its heartbeats, and stored with the expression: ``re2[orders,payments]:`` and the expression.
+A member that may not see every topic gets only the matching topics that it may see. These are recomputed on
+each of its heartbeats and stored in the pattern, as in ``re2[orders,payments]:`` followed by the expression.
 """
 
 from __future__ import annotations
@@ -22,7 +22,11 @@ _END: Final = "]:"
 _CACHED_MAX: Final = 100_000
 PATTERNS_MAX: Final = 100
 EXPRESSION_CHARS_MAX: Final = 10_000
-"""A user's request has so many expressions of this length: each is compiled, and tried on all names."""
+"""The maximum length of a regular expression in a user's request.
+
+Length and number (``PATTERNS_MAX``) are limited because each expression is compiled and matched against every
+topic name.
+"""
 
 
 class InvalidPattern(ConfigError):
@@ -30,22 +34,22 @@ class InvalidPattern(ConfigError):
 
 
 def is_pattern(topic: str) -> bool:
-    """Whether a member's subscription is an expression, and not a name."""
+    """Return True if a subscription entry is a regular expression pattern rather than a topic name."""
     return topic.startswith((_PREFIX, _RESTRICTED))
 
 
 def pattern_of(expression: str) -> str:
-    """The subscription for an expression.
+    """Validate a regular expression, and return the subscription entry for it.
 
     Raises:
-        InvalidPattern: it is no expression, or the package google-re2 is missing.
+        InvalidPattern: The expression is invalid, or the google-re2 package is missing.
     """
     _compile(expression)
     return _PREFIX + expression
 
 
 def check_expressions(expressions: Collection[str]) -> None:
-    """Raise InvalidPattern if these are too many or too long for a user's request."""
+    """Raise InvalidPattern if a user's request has too many regular expressions, or one that is too long."""
     if len(expressions) > PATTERNS_MAX or any(len(each) > EXPRESSION_CHARS_MAX for each in expressions):
         raise InvalidPattern(
             f"at most {PATTERNS_MAX} regular expressions of {EXPRESSION_CHARS_MAX} characters are matched"
@@ -53,7 +57,7 @@ def check_expressions(expressions: Collection[str]) -> None:
 
 
 def expression_of(pattern: str) -> str:
-    """The expression of a subscription."""
+    """Return the regular expression in a subscription pattern."""
     if pattern.startswith(_RESTRICTED):
         return pattern.partition(_END)[2]
     return pattern.removeprefix(_PREFIX)
@@ -62,12 +66,12 @@ def expression_of(pattern: str) -> str:
 def restrict(
     topics: Collection[str], names: Collection[str], is_visible: Callable[[str], bool] | None
 ) -> tuple[str, ...]:
-    """The subscription of a member who may see some topics only.
+    """Limit the patterns in a subscription to the topics that the member may see.
 
     Args:
-        topics: names and patterns.
-        names: of the topics that exist.
-        is_visible: whether the member may see a topic; None: it may see all.
+        topics: The subscribed topic names and patterns.
+        names: The names of the existing topics.
+        is_visible: Tells whether the member may see a topic. None means that it may see all topics.
 
     Raises:
         InvalidPattern.
@@ -88,11 +92,11 @@ def _restrict(pattern: str, names: Collection[str], is_visible: Callable[[str], 
 
 
 def resolve(topics: Iterable[str], names: Iterable[str]) -> set[str]:
-    """The topics of a subscription.
+    """Expand a subscription to the set of topic names that it covers.
 
     Args:
-        topics: names and patterns.
-        names: of the topics that exist.
+        topics: The subscribed topic names and patterns.
+        names: The names of the existing topics.
     """
     found = {topic for topic in topics if not is_pattern(topic)}
     expressions = [expression_of(topic) for topic in topics if topic.startswith(_PREFIX)]
@@ -106,7 +110,7 @@ def resolve(topics: Iterable[str], names: Iterable[str]) -> set[str]:
 
 @lru_cache(_CACHED_MAX)
 def matches(expression: str, name: str) -> bool:
-    """Whether an expression matches a whole name; raises InvalidPattern if it is none."""
+    """Return True if the expression matches the whole name. Raise InvalidPattern if it is invalid."""
     return _compile(expression).fullmatch(name) is not None
 
 

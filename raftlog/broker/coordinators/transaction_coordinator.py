@@ -1,9 +1,12 @@
-"""The decisions of a transaction coordinator: the leader of the ``__transactions`` partition to which a
-transactional id hashes.
+"""The decisions of a transaction coordinator.
 
-Decisions are pure: a method reads the staged state and the time and returns a :class:`Decision`. The replica
-proposes the decision's command, and sends its answer once the command is committed. One transaction, with C
-the coordinator, P a partition of a topic, G a partition of ``__groups``::
+The coordinator of a transactional id is the leader of the ``__transactions`` partition that the id hashes to.
+Its decisions are pure: a method reads the time and the staged state (including uncommitted entries), and
+returns a :class:`Decision`. The replica proposes the decision's command, and responds once the command is
+committed.
+
+The chart shows one transaction. C is the coordinator, P a topic partition, and G a partition of ``__groups``.
+A pair such as (7, 0) is a producer id and epoch::
 
     producer                       C (log of __transactions)                  P              G
        | InitTransactions            |                                        |              |
@@ -27,8 +30,8 @@ the coordinator, P a partition of a topic, G a partition of ``__groups``::
        | Enlist (7, 1): P            |                                        |              |
        |---------------------------->| ONGOING (7, 1) [P]      ...
 
-A producer that has a next transaction begins it with the commit. Then the decision and the next enlistment
-are one command, and a transaction takes two round trips::
+A producer can begin its next transaction together with the commit. The decision and the next enlistment are
+then one command, and a transaction takes only two round trips::
 
        | EndTransaction (7, 1) commit, written: P; begin again             |
        |---------------------------->| ONGOING (7, 2) [P], ended (7, 1) [P]   |
@@ -38,36 +41,39 @@ are one command, and a transaction takes two round trips::
        | EndTransaction (7, 2) commit, written: P; begin again             |
        |---------------------------->| ONGOING (7, 3) [P], ended (7, 2) [P]  ...
 
-The producer brings the decision to the partitions that it continues to write to, and there the marker is
-logged just before its records. A partition that it has written to in epoch 2 needs no other marker of epoch
-1, and the producer names these partitions when it ends epoch 2. The coordinator sends the marker to all other
-partitions, after a short delay.
+The producer carries the decision to the partitions that it keeps writing to, and each of them logs the marker
+just before the new records. A partition that the producer has written to in epoch 2 therefore already has the
+marker of epoch 1. The producer lists these partitions when it ends epoch 2. The coordinator sends the marker
+to all other partitions after a short delay.
 
-Why this is correct:
+The protocol is correct for these reasons:
 
-- *One outcome.* PREPARE_COMMIT or PREPARE_ABORT is one entry of a Raft log, and :data:`TRANSITIONS` has no
-  transition between the two. Markers are sent only for decisions that are committed and applied. So if a
-  deposed leader and its successor both send markers, they send the same. The older leader's markers are
-  refused by their term anyway.
-- *No late records.* Every transaction has an epoch of its own (KIP-890). Its marker ends that epoch at every
-  enlisted partition, also at those without records, before the next but one transaction begins. Records,
-  enlistments and ends that arrive later name an epoch that has ended. If the next transaction writes to a
-  partition before the marker arrives, its first records bring the outcome of the previous one, and are
-  refused without it while that is open. So no record is part of two transactions.
-- *Refusals wait.* A partition that answers "this transaction has ended here" gets the marker no more, as if
-  it had written it. Both answers are sent only when everything that they depend on is committed: a deposed
-  leader that does not know it yet may have staged entries that are then lost.
-- *A producer may report outcomes.* It got them from the coordinator, after they were committed.
-- *No hanging transactions.* A partition is enlisted durably before the producer may write to it, so every
+- *One outcome.* PREPARE_COMMIT or PREPARE_ABORT is one entry in a Raft log, and :data:`TRANSITIONS` has no
+  transition between the two. Markers are sent only for decisions that are committed and applied. If a deposed
+  leader and its successor both send markers, they therefore send the same outcome. The older leader's markers
+  are rejected because of their term anyway.
+- *No late records.* Every transaction has its own epoch (KIP-890). Its marker ends that epoch in every
+  enlisted partition, even those without records, before the transaction after the next one begins. Records,
+  enlistments and end requests that arrive later carry an epoch that has ended. If the next transaction writes
+  to a partition before the marker arrives, its first records carry the previous outcome. Without that
+  outcome, they are rejected while the previous transaction is open. No record can thus belong to two
+  transactions.
+- *Rejections wait for the commit too.* If a partition responds that the transaction has already ended there,
+  the coordinator stops sending the marker, just as if the partition had written it. Both responses are sent
+  only when everything that they depend on is committed, because a leader that does not yet know it was
+  deposed may have entries that will be lost.
+- *A producer may report outcomes.* It received them from the coordinator, after they were committed.
+- *No hanging transactions.* A partition is durably enlisted before the producer may write to it, so every
   later coordinator knows which partitions need markers.
-- *Classic producers* of Kafka keep their epoch, so their transactions are numbered within it. Markers have
-  the number, and a partition ignores those of earlier transactions. Records have none: where no transaction
-  of the producer is open, the partition's leader asks the coordinator first
-  (:meth:`TransactionCoordinator.find_number`), as Kafka's brokers do. If anybody but the producer ends the
-  transaction, the epoch is raised, and the producer has to ask for it. One weakness remains: a late request
-  of the producer itself to enlist, to commit offsets or to end may act on its next transaction.
+- *Classic Kafka producers* keep their epoch, so their transactions are numbered within it. Markers carry the
+  number, and a partition ignores markers of earlier transactions. Records carry no number, so if the producer
+  has no open transaction in a partition, that partition's leader first asks the coordinator
+  (:meth:`TransactionCoordinator.find_number`), as Kafka's brokers do. If anything other than the producer
+  ends the transaction, the epoch is raised and the producer must request the new one. One weakness remains:
+  the producer's own late request to enlist, commit offsets or end a transaction may act on its next
+  transaction.
 - *The fencing epoch is never given to a producer.* InitTransactions on an open transaction moves the id to an
-  epoch that no producer gets, aborts the transaction, and has the caller ask again.
+  epoch that no producer receives, aborts the transaction, and makes the caller retry.
 """
 
 from __future__ import annotations
@@ -106,53 +112,53 @@ from raftlog.state.transactions import (
 )
 
 EPOCH_MAX: Final = 32_766
-"""The last epoch that a producer gets, before a new producer id. Epochs are int16, so one more is left for
-fencing."""
+"""The highest epoch that a producer gets before it is given a new producer id.
+
+Epochs are int16, so this leaves one more value for fencing.
+"""
 TRANSACTION_TIMEOUT_MS_MAX: Final = 15 * 60_000
 GROUPS_MAX: Final = 1_000
-"""In one transaction. Each change of it is logged with all of them."""
+"""The maximum number of groups in one transaction. Every logged change of the transaction lists them all."""
 SCAN_MS: Final = 10_000
-"""How often a leader looks for transactional ids that have expired."""
+"""How often a leader scans for expired transactional ids."""
 ABORT_LATE_MS: Final = 500
-"""A leader also looks when a transaction times out, but not more often than this. So it aborts one at most
-this much late."""
+"""The minimum interval between scans for timed-out transactions, which is also how late an abort can be."""
 
 
 class NeedsProducerId(Exception):
-    """The decision needs a new producer id: allocate one, and decide again with it."""
+    """The decision needs a new producer id. The caller must allocate one and decide again with it."""
 
 
 class Decision(NamedTuple):
-    """The result of a request.
+    """The coordinator's decision about a request: an optional command to log, and the response.
 
-    Also without a command, the answer is sent only when everything that was staged at the decision is
-    committed: it may depend on a command that is in flight.
+    Even without a command, the response is sent only once all previously proposed entries are committed,
+    because it may depend on a command that is still in flight.
     """
 
     command: Command | None = None
     answer: Identity | None = None
     begun: bool = False
-    """Whether a transaction has begun under the identity in ``answer``."""
+    """True if a new transaction has begun under the producer id and epoch in ``answer``."""
     error: RaftlogError | None = None
-    """The reply instead of an answer, for decisions that have a command all the same."""
+    """An error to respond with instead of ``answer``, for a decision that logs a command nonetheless."""
 
 
 class Participants(NamedTuple):
-    """The partitions and groups of a transaction: at least one in total."""
+    """The partitions and groups enlisted in a transaction. There is at least one of either."""
 
     partitions: tuple[Target, ...]
     groups: tuple[str, ...]
 
 
 class TransactionCoordinator:
-    """Decides about transactions during one term of a leader.
+    """Makes the decisions about transactions during one term of a leader.
 
     Args:
-        term: the leader's term. It is in every decision and marker, as the coordinator epoch.
-        since_ms: when the leader began to serve, in leader time like ``now_ms``. The timeouts of open
-            transactions start again then, so that neither a change of the leader nor its clock aborts a
-            transaction early.
-        timeout_ms_max: longest transaction timeout that a producer may ask for.
+        term: The leader's term, which every decision and marker carries as the coordinator epoch.
+        since_ms: The log time at which the leader began to serve. The timeouts of open transactions restart
+            then, so that neither a leader change nor the new leader's clock aborts a transaction early.
+        timeout_ms_max: The longest transaction timeout that a producer may request.
     """
 
     def __init__(self, term: int, since_ms: int, *, timeout_ms_max: int = TRANSACTION_TIMEOUT_MS_MAX) -> None:
@@ -171,23 +177,24 @@ class TransactionCoordinator:
         expected: Identity | None = None,
         new_producer_id: int | None = None,
     ) -> Decision:
-        """A producer opens the transactional id, and the producer that used it before is fenced.
+        """Open a transactional id for a producer, and fence the producer that used it before.
 
         Args:
-            state: the staged state.
-            now_ms: leader time.
-            transactional_id: 1 to 1,000 characters.
-            timeout_ms: transactions that are open for longer are aborted.
-            expected: the current identity of a producer that asks for a new epoch (KIP-360). Refused if
-                another producer has opened the id since.
-            new_producer_id: a new producer id, after NeedsProducerId was raised.
+            state: The leader's state, including uncommitted entries.
+            now_ms: The current log time.
+            transactional_id: The id to open, with 1 to 1,000 characters.
+            timeout_ms: Transactions that stay open for longer than this are aborted.
+            expected: The current producer id and epoch of a producer that requests a new epoch (KIP-360). The
+                request is rejected if another producer has opened the id in the meantime.
+            new_producer_id: A newly allocated producer id, after an earlier call raised NeedsProducerId.
 
         Returns:
-            The decision, whose answer is the producer's identity.
+            The decision, whose ``answer`` is the producer's id and epoch.
 
         Raises:
-            ConcurrentTransactions: the last transaction is ending; ask again. If it was open, it is aborted
-                now, and this is the decision's error.
+            ConcurrentTransactions: The last transaction is still ending, so the caller should retry. If that
+                transaction was still open, it is aborted now and this error is returned in the decision
+                instead.
             ConfigError, ProducerFenced, UnknownTransactionalId (only with ``expected``), NeedsProducerId.
         """
         self._check_settings(transactional_id, timeout_ms)
@@ -246,15 +253,15 @@ class TransactionCoordinator:
         *,
         is_classic: bool = False,
     ) -> Decision:
-        """Add partitions and groups to the transaction. The first call begins it.
+        """Add partitions and groups to the transaction. The first call begins the transaction.
 
         Args:
-            topics_version: applied index of metadata in which all of them exist.
-            is_classic: the producer keeps its epoch after this transaction.
+            topics_version: The applied index of a metadata version in which all of the partitions exist.
+            is_classic: True if the producer keeps its epoch after this transaction.
 
         Raises:
-            ConcurrentTransactions: the previous transaction is still ending; ask again.
-            TransactionTimedOut, TransactionAborted, InvalidTransaction: the transaction has ended.
+            ConcurrentTransactions: The previous transaction is still ending, so the caller should retry.
+            TransactionTimedOut, TransactionAborted, InvalidTransaction: The transaction has ended.
             ProducerFenced, UnknownTransactionalId.
         """
         old = _find_current(state, transactional_id, identity)
@@ -262,7 +269,7 @@ class TransactionCoordinator:
         if (old.is_ending and not begun) or self._may_lack_records(old):
             raise _concurrent_error(old)
         if is_classic and not begun and self._is_of_lost_history(old):
-            # Partitions may know later transactions of this epoch.
+            # After a forced recovery, partitions may have seen later transactions of this epoch.
             raise UnknownTransactionalId(
                 f"{transactional_id!r} was opened before data was lost: its producer needs a new id"
             )
@@ -295,20 +302,22 @@ class TransactionCoordinator:
         next_participants: Participants | None = None,
         topics_version: int = 0,
     ) -> Decision:
-        """The producer ends the transaction of this identity. Repeated requests get the same answer.
+        """Commit or abort a transaction at its producer's request. Repeated requests get the same response.
 
         Args:
-            markers_written: whether all markers of the previous transaction are known to be written.
-            next_participants: begin the next transaction with these, if this one commits.
-            topics_version: applied index of metadata in which all of them exist.
+            markers_written: True if all markers of the previous transaction are known to be written.
+            next_participants: If given and this transaction commits, the next one begins with these
+                partitions and groups.
+            topics_version: The applied index of a metadata version in which all of those partitions exist.
 
         Returns:
-            The decision, whose answer is the identity for the next transaction.
+            The decision, whose ``answer`` is the producer id and epoch for the next transaction.
 
         Raises:
-            ConcurrentTransactions: the previous transaction is still ending; ask again.
-            TransactionTimedOut, TransactionAborted: it cannot commit, because it was aborted.
-            InvalidTransaction: it has ended with the other outcome, or there is nothing to commit.
+            ConcurrentTransactions: The previous transaction is still ending, so the caller should retry.
+            TransactionTimedOut, TransactionAborted: The transaction cannot commit, because it was aborted.
+            InvalidTransaction: The transaction ended with the opposite outcome, or there is nothing to
+                commit.
             ProducerFenced, UnknownTransactionalId, NeedsProducerId.
         """
         old = state.transaction(transactional_id)
@@ -330,7 +339,7 @@ class TransactionCoordinator:
             return Decision(prepare, prepare.transaction.identity)
         if commit:
             raise _nothing_begun(old)
-        # End the epoch all the same, so that an enlistment that is still on its way begins no transaction.
+        # End the epoch anyway, so that an enlistment that is still in flight cannot begin a transaction.
         return self._end_unused(old, now_ms, Cause.PRODUCER, new_producer_id)
 
     def end_classic(
@@ -343,13 +352,13 @@ class TransactionCoordinator:
     ) -> Decision:
         """End the transaction of a producer that keeps its epoch.
 
-        A repeated request cannot be told from the end of a transaction that has not begun. Both get the
-        answer of the last transaction.
+        A repeated request cannot be distinguished from a request to end a transaction that has not begun.
+        Both get the response for the last transaction.
 
         Raises:
-            TransactionTimedOut, TransactionAborted: it was aborted, and the producer has to ask for a new
-                epoch.
-            InvalidTransaction: the last transaction has ended with the other outcome, or there was none.
+            TransactionTimedOut, TransactionAborted: The transaction was aborted, and the producer must
+                request a new epoch.
+            InvalidTransaction: The last transaction ended with the opposite outcome, or there was none.
             ProducerFenced, UnknownTransactionalId.
         """
         old = _find_current(state, transactional_id, identity)
@@ -383,11 +392,11 @@ class TransactionCoordinator:
         partitions: Collection[Target],
         groups: Collection[str],
     ) -> int:
-        """The number of the open transaction, in which all of these must be enlisted.
+        """Return the number, within its epoch, of the open transaction that has these partitions and groups.
 
         Raises:
             TransactionTimedOut, TransactionAborted, InvalidTransaction, ProducerFenced,
-                UnknownTransactionalId: there is none.
+                UnknownTransactionalId: There is no such transaction.
         """
         found = _find_current(state, transactional_id, identity)
         if (
@@ -403,7 +412,7 @@ class TransactionCoordinator:
     def _end_unused(
         self, old: Transaction, now_ms: int, cause: Cause, new_producer_id: int | None
     ) -> Decision:
-        """End the epoch of an identity under which no transaction has begun."""
+        """End a producer epoch in which no transaction has begun."""
         ended = Ended(old.identity, False, cause)
         identity = self._next_identity(old, new_producer_id)
         new = self._changed(
@@ -453,7 +462,7 @@ class TransactionCoordinator:
         return Decision(_put(new), identity, begun=True)
 
     def _next_identity(self, old: Transaction, new_producer_id: int | None) -> Identity:
-        """The identity for the next transaction: the next epoch, or a new producer id."""
+        """Return the identity for the next transaction: the next epoch, or a new producer id."""
         identity = old.identity
         if identity.epoch < EPOCH_MAX and not self._is_of_lost_history(old):
             return Identity(identity.producer_id, identity.epoch + 1)
@@ -462,14 +471,20 @@ class TransactionCoordinator:
         return Identity(new_producer_id, 0)
 
     def _is_of_lost_history(self, old: Transaction) -> bool:
-        """Whether changes after ``old`` may be lost, because the cluster continued after the permanent loss
-        of a majority (see ``broker/bootstrap/forced_recovery.py``). Partitions may then know later epochs of
-        this producer id, and would take new batches for duplicates."""
+        """Return True if the producer id predates a forced recovery, which may have lost later changes.
+
+        A forced recovery resumes the cluster after the permanent loss of a majority (see
+        ``broker/bootstrap/forced_recovery.py``). Partitions may then know later epochs of this producer id,
+        and would mistake new batches for duplicates.
+        """
         return old.history < self._history
 
     def _may_lack_records(self, old: Transaction) -> bool:
-        """Whether the transaction was open when data was lost. Records of it may have been acknowledged and
-        gone since, so it can only be aborted, also if its producer lives. That happens at once."""
+        """Return True if the transaction was open during a forced recovery, in which data may have been lost.
+
+        Some of its acknowledged records may be gone, so it must be aborted at once, even if its producer is
+        alive.
+        """
         return old.phase is Phase.ONGOING and old.coordinator_epoch // HISTORY_TERMS < self._history
 
     @property
@@ -486,8 +501,10 @@ class TransactionCoordinator:
     # -- markers ---------------------------------------------------------------------------------------------
 
     def marker(self, transaction: Transaction) -> Marker:
-        """The marker for all partitions and groups of a transaction that is ending. ``transaction`` must be
-        of the applied state, not of the staged one."""
+        """Return the marker for the partitions and groups of a transaction that is ending.
+
+        ``transaction`` must come from the applied state, so that its outcome is committed.
+        """
         ended = transaction.ended
         assert ended is not None, transaction
         ensure(not ended.is_complete, transaction)
@@ -501,11 +518,12 @@ class TransactionCoordinator:
         identity: Identity,
         number: int = 0,
     ) -> Command | None:
-        """Complete the transaction with this identity and number: no partition needs its marker any more (see
-        :func:`is_marker_done`).
+        """Mark a transaction as complete, because no partition needs its marker any more.
+
+        See :func:`is_marker_done`.
 
         Returns:
-            The command to propose; None if it is complete already.
+            The command to propose, or None if the transaction is already complete.
         """
         old = state.transactions.get(transactional_id)
         ended = None if old is None else old.ended
@@ -521,8 +539,10 @@ class TransactionCoordinator:
     # -- time and operators ----------------------------------------------------------------------------------
 
     def overdue(self, state: TransactionsState, now_ms: int) -> list[str]:
-        """Transactional ids whose transaction has timed out, or may lack records. The caller aborts them with
-        :meth:`abort` and Cause.TIMEOUT."""
+        """Return the transactional ids whose transaction has timed out or may have lost records.
+
+        The caller aborts them with :meth:`abort` and Cause.TIMEOUT.
+        """
         return [
             each.transactional_id
             for each in state.transactions.values()
@@ -530,7 +550,7 @@ class TransactionCoordinator:
         ]
 
     def due_ms(self, transaction: Transaction) -> int:
-        """When an open transaction times out, in leader time."""
+        """Return the log time at which an open transaction times out."""
         return max(transaction.start_ms, self._since_ms) + transaction.timeout_ms
 
     def abort(
@@ -541,11 +561,12 @@ class TransactionCoordinator:
         cause: Cause,
         new_producer_id: int | None = None,
     ) -> Decision:
-        """Abort an open transaction in place of its producer, which may continue with its next transaction.
+        """Abort an open transaction on behalf of its producer, which may continue with its next transaction.
+
         An operator's abort ends the epoch even if no transaction is open.
 
         Raises:
-            ConcurrentTransactions: it is ending already.
+            ConcurrentTransactions: The transaction is already ending.
             UnknownTransactionalId, NeedsProducerId.
         """
         old = state.transaction(transactional_id)
@@ -560,22 +581,26 @@ class TransactionCoordinator:
     def abort_hanging(
         self, state: TransactionsState, transactional_id: str, identity: Identity, target: Target
     ) -> Marker:
-        """An operator aborts a hanging transaction: one that is open at a partition, though the coordinator
-        does not know it. ``OpenTransactions`` lists those of a partition.
+        """Abort a hanging transaction at an operator's request.
+
+        A hanging transaction is open in a partition, but unknown to the coordinator. ``OpenTransactions``
+        lists a partition's open transactions.
 
         Args:
-            state: the staged state.
-            transactional_id: of the producer; "" if no partition of ``__transactions`` knows the producer id.
-            identity: of the transaction that is open at the partition.
-            target: the partition.
+            state: The leader's state, including uncommitted entries.
+            transactional_id: The producer's transactional id, or "" if no partition of ``__transactions``
+                knows the producer id.
+            identity: The producer id and epoch of the transaction that is open in the partition.
+            target: The partition.
 
         Returns:
             The marker to write.
 
         Raises:
-            InvalidTransaction: the coordinator may still know the transaction: abort that one.
-            ConcurrentTransactions: its marker is being sent.
-            ConfigError: no batch can have this identity.
+            InvalidTransaction: The coordinator may still know the transaction, which should be aborted
+                normally.
+            ConcurrentTransactions: The transaction's marker is already being sent.
+            ConfigError: The producer id or epoch is out of range.
             UnknownTransactionalId.
         """
         if not (0 <= identity.producer_id < 2**63 and 0 <= identity.epoch <= EPOCH_MAX + 1):
@@ -596,7 +621,7 @@ class TransactionCoordinator:
         return Marker(*identity, self.term, commit=False, number=ANY_NUMBER)
 
     def expired(self, state: TransactionsState, before_ms: int) -> list[Command]:
-        """Commands that delete the transactional ids that were not used since ``before_ms``."""
+        """Return the commands that delete the transactional ids that have been unused since ``before_ms``."""
         return [
             RemoveTransaction(each.transactional_id)
             for each in state.transactions.values()
@@ -605,7 +630,7 @@ class TransactionCoordinator:
 
 
 def check_groups(groups: Collection[str]) -> None:
-    """Raise ConfigError if these are no groups of one transaction."""
+    """Raise ConfigError if there are too many groups for one transaction, or a group id is too long."""
     if len(groups) > GROUPS_MAX or any(len(name) > ID_LENGTH_MAX for name in groups):
         raise ConfigError(
             f"a transaction has at most {GROUPS_MAX} groups, each of at most {ID_LENGTH_MAX} characters"
@@ -613,7 +638,7 @@ def check_groups(groups: Collection[str]) -> None:
 
 
 def _put(transaction: Transaction) -> PutTransaction:
-    """The command that stores the transaction."""
+    """Return the command that stores the transaction, in the oldest version that can represent it."""
     ended, before = transaction.ended, transaction.before
     is_numbered = (
         transaction.number or (ended is not None and ended.number) or (before is not None and before.number)
@@ -622,7 +647,7 @@ def _put(transaction: Transaction) -> PutTransaction:
 
 
 def _ended_with(transaction: Transaction, commit: bool, cause: Cause) -> Ended:
-    """The end of an open transaction, with the participants that need its marker."""
+    """Build the outcome record of an open transaction, listing the participants that need its marker."""
     return Ended(
         transaction.identity,
         commit,
@@ -634,21 +659,22 @@ def _ended_with(transaction: Transaction, commit: bool, cause: Cause) -> Ended:
 
 
 def _without_participants(ended: Ended | None) -> Ended | None:
-    """The same end without participants: all its markers are written."""
+    """Return the outcome record without participants, which means that all its markers are written."""
     return None if ended is None else replace(ended, partitions=(), groups=())
 
 
 def is_marker_done(error: RaftlogError | None) -> bool:
-    """Whether a partition that answered a marker with this error, or with None, needs the marker no more.
+    """Return True if this response to a marker (an error, or None for success) means that no resend is
+    needed.
 
-    ProducerFenced and InvalidTransaction mean that the transaction has ended there. After any other error the
-    marker is sent again, except after StaleCoordinator: then a later leader sends it.
+    ProducerFenced and InvalidTransaction mean that the transaction has already ended in the partition. After
+    StaleCoordinator, a later leader sends the marker. After any other error, the marker is sent again.
     """
     return error is None or isinstance(error, ProducerFenced | InvalidTransaction)
 
 
 def _find_current(state: TransactionsState, transactional_id: str, identity: Identity) -> Transaction:
-    """The transaction of that id, whose current identity must be this one."""
+    """Return the state of a transactional id, and raise unless ``identity`` is its current identity."""
     found = state.transaction(transactional_id)
     if identity == found.identity and not _is_fence_only(found):
         return found
@@ -658,14 +684,16 @@ def _find_current(state: TransactionsState, transactional_id: str, identity: Ide
 
 
 def _is_fence_only(transaction: Transaction) -> bool:
-    """Whether the current identity serves to fence only: no producer has it."""
+    """Return True if the current epoch only serves to fence the old producer, and no producer holds it."""
     return transaction.ended is not None and transaction.ended.cause is Cause.FENCED
 
 
 def _check_expected(old: Transaction, expected: Identity) -> None:
-    """Raise ProducerFenced unless the producer with this identity still has the transactional id: the
-    identity is the current one, or the previous one if its transaction was ended and no new producer has
-    opened the id."""
+    """Raise ProducerFenced unless the producer with this identity still owns the transactional id.
+
+    The identity must be the current one. It may also be the previous one, if that transaction has ended and
+    no new producer has opened the id.
+    """
     if _is_fence_only(old):
         raise _fenced_error(old, expected)
     before = old.ended is not None and expected == old.ended.identity and old.phase is not Phase.ONGOING
@@ -701,7 +729,7 @@ def _fenced_error(transaction: Transaction, identity: Identity) -> ProducerFence
 
 
 def _ended_error(transaction: Transaction, ended: Ended) -> RaftlogError:
-    """The error for a request of a transaction that has ended."""
+    """Create the error for a request that belongs to a transaction that has already ended."""
     name = repr(transaction.transactional_id)
     if ended.cause is Cause.FENCED:
         return _fenced_error(transaction, ended.identity)

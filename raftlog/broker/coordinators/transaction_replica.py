@@ -1,19 +1,18 @@
-"""A replica of one ``__transactions`` partition. Its leader is the coordinator of the transactional ids that
-hash to it.
+"""A replica of one ``__transactions`` partition, whose leader coordinates the ids that hash to it.
 
-``raftlog.broker.coordinators.transaction_coordinator`` decides. This module logs the decisions. When a
-decision to end a transaction is applied, it sends the markers, and when every partition has its marker, it
-completes the transaction. A new leader finds the transactions that are ending in its state, and sends their
-markers again under its own term. A partition ignores duplicate markers.
+``raftlog.broker.coordinators.transaction_coordinator`` makes the decisions, and this module logs them. When a
+decision to end a transaction is applied, the leader sends the markers. When every partition has its marker,
+the leader completes the transaction. A new leader finds the incomplete transactions in its state, and resends
+their markers under its own term. Partitions ignore duplicate markers.
 
-If the next transaction began with the commit, its producer brings the markers along to the partitions that it
-continues to write to, and reports that when it ends that transaction. The coordinator sends markers to the
-other partitions, after a short delay or when a request waits for them. That all are written is logged with
-the end of the next transaction, or by itself if that does not come soon. A leader that does not find it in
-its log sends the markers once more.
+If the next transaction began together with the commit, the producer carries the marker to the partitions that
+it keeps writing to, and reports them when it ends that transaction. The coordinator sends markers to the
+remaining partitions after a short delay, or as soon as a request is waiting for them. The completion is
+logged together with the end of the next transaction, or separately if that does not come soon. A leader that
+does not find the completion in its log sends the markers again.
 
-A request that cannot be decided while the previous transaction of the same id is ending waits for that, up to
-a limit. So a producer that begins one transaction after another need not repeat its requests.
+A request that cannot be decided until the id's previous transaction is complete waits for that, up to a time
+limit. A producer that runs one transaction after another therefore does not need to retry.
 """
 
 from __future__ import annotations
@@ -80,13 +79,17 @@ logger = logging.getLogger("raftlog.broker")
 
 _RETRY_S: Final = 0.1
 _MARKER_DELAY_S: Final = 0.02
-"""How long a producer has to bring markers to the partitions of its next transaction, before the coordinator
-sends them. Readers wait for the markers meanwhile."""
+"""How long the coordinator gives a producer to carry a marker along with its next transaction's records.
+
+After this delay the coordinator sends the markers itself. Readers wait for the markers in the meantime.
+"""
 _COMPLETE_DELAY_S: Final = 1.0
-"""How long the end of the next transaction may take before the coordinator logs that the markers of the
-previous one are written. Producers that take longer do not begin a transaction with a commit."""
+"""How long to wait for the next transaction to end before logging the previous one's completion separately.
+
+Producers that take longer than this do not begin a transaction together with a commit.
+"""
 _ROUNDING_MS: Final = 2
-"""Timers and leader time count whole milliseconds, so a timer may seem to fire early."""
+"""A margin for timers, which can seem to fire early because times are rounded to whole milliseconds."""
 _EMPTY: Final = Empty()
 _OPEN: Final = (Phase.ONGOING, Phase.PREPARE_COMMIT, Phase.PREPARE_ABORT)
 
@@ -95,7 +98,7 @@ _NUMBERED: Final = PutNumbered(Transaction("", Identity(0, 0), Phase.EMPTY, 0, 0
 _WAIT_S: Final = 2.0
 """How long a request may wait for the previous transaction to complete."""
 _WAITING_MAX: Final = 100
-"""Most requests that may wait for one transaction to complete."""
+"""The maximum number of requests that may wait for one transaction to complete."""
 _Decide: TypeAlias = "Callable[[TransactionCoordinator, TransactionsState, int, int | None], Decision]"
 
 
@@ -112,8 +115,7 @@ class _DelayedRequest:
 
 
 class _UnwrittenMarkers:
-    """An ended transaction whose markers are not known to be written everywhere, or that is not logged as
-    complete yet."""
+    """Tracks an ended transaction until all its markers are written and its completion is logged."""
 
     __slots__ = ("identity", "is_sent", "left", "number", "timer")
 
@@ -121,35 +123,38 @@ class _UnwrittenMarkers:
         self.identity = identity
         self.number = number
         self.left: set[Target] | None = None
-        """Partitions that may lack the marker; None: not determined yet, or this broker's metadata was too
-        old."""
+        """The partitions that may still lack the marker.
+
+        The value is None until they are determined, which requires this broker's metadata to be recent
+        enough.
+        """
         self.is_sent = False
-        """Whether the markers for all remaining partitions were sent."""
+        """True once the markers for all remaining partitions have been sent."""
         self.timer: asyncio.TimerHandle | None = None
 
     def stop(self) -> None:
-        """Cancel the timer: a later transaction has replaced this one, or no partition is left."""
+        """Cancel the timer, because a later transaction has replaced this one or all markers are written."""
         if self.timer is not None:
             self.timer.cancel()
 
 
 class TransactionReplica(CoordinatorReplica[TransactionsState]):
-    """The coordinator of the transactional ids of one partition, while this replica leads."""
+    """A replica of a ``__transactions`` partition, which coordinates its transactional ids while it leads."""
 
     machine_type = TransactionsState
 
     _coordinator: TransactionCoordinator | None = None
-    """A new one for each term in which this replica leads."""
+    """Makes the decisions. A new instance is created for each term in which this replica leads."""
     _unwritten: dict[str, _UnwrittenMarkers]
-    """By transactional id."""
+    """The ended transactions that are not complete yet, by transactional id."""
     _to_send: list[str]
-    """Transactional ids whose markers are to be sent at once."""
+    """The transactional ids whose markers are sent once the current batch of entries is applied."""
     _delayed: dict[str, list[_DelayedRequest]]
-    """By transactional id."""
+    """The requests that are waiting for the previous transaction to complete, by transactional id."""
     _open: dict[Identity, int]
-    """The open transactions of the applied state, and their numbers."""
+    """The open transactions in the applied state, each with its number within the epoch."""
     _scan_ms: int
-    """When the timer "scan" fires, in leader time."""
+    """The log time at which the next scan for overdue transactions is due."""
 
     def encode(self, command: Any) -> bytes:
         return encode_command(command)
@@ -194,12 +199,11 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     # -- requests of producers -------------------------------------------------------------------------------
 
     def init(self, request: InitTransactionsRequest, done: Done) -> None:
-        """A producer opens its transactional id. ``done(ProducerIdentity, None)`` is called when that is
-        committed.
+        """Open a transactional id for a producer, and call ``done(ProducerIdentity, None)`` once committed.
 
         Raises:
-            NotLeader, Busy, StorageFull, and the errors of the coordinator. All of them may be passed to
-                ``done`` instead.
+            NotLeader, Busy, StorageFull, and the coordinator's errors. Any of them may be passed to ``done``
+            instead.
         """
         expected = None if request.producer_id < 0 else Identity(request.producer_id, request.epoch)
         name, timeout_ms = request.transactional_id, request.timeout_ms
@@ -236,7 +240,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         )
 
     def find_number(self, request: FindNumberRequest, done: Done) -> None:
-        """Say which transaction a Kafka client has open, then call ``done(OpenNumber, None)``."""
+        """Find the number of a Kafka client's open transaction, and call ``done(OpenNumber, None)``."""
         image = self.host.metadata.image
         _check_participants(image, request.partitions, request.groups)
         identity = Identity(request.producer_id, request.epoch)
@@ -305,8 +309,11 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         self._decide(name, decide, done)
 
     def _waits_for_archive(self, name: str) -> bool:
-        """Whether the commit of a transaction is acknowledged only when the archive has it, because it has
-        written to a topic with ``flush="archive"``. If it has ended already, nobody knows, and it waits."""
+        """Return True if the commit must not be acknowledged until the archive has it.
+
+        That applies if the transaction wrote to a topic with ``flush="archive"``. If the transaction has
+        already ended, its partitions are no longer known, so the commit waits to be safe.
+        """
         topics = self.host.saved_topics
         if not topics or self.staged is None:
             return False
@@ -318,11 +325,11 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         )
 
     def _check_classic(self) -> None:
-        """Raise NeedsUpgrade if not every broker knows producers that keep their epoch."""
+        """Raise NeedsUpgrade unless every broker supports producers that keep their epoch."""
         self.check_level(_NUMBERED)
 
     def _next_participants(self, request: EndTransactionRequest) -> Participants | None:
-        """The participants with which the next transaction begins at once; None if it does not."""
+        """Return the participants with which the next transaction begins at once, or None if it does not."""
         partitions = _all_partitions(request)
         if not request.again or not (partitions or request.groups):
             return None
@@ -335,7 +342,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 request.transactional_id,
                 error,
             )
-            return None  # the producer enlists partitions and groups itself
+            return None  # the producer will enlist them in a separate request
         return Participants(partitions, tuple(request.groups))
 
     def _decide(self, name: str, decide: _Decide, done: Done, new_producer_id: int | None = None) -> None:
@@ -368,7 +375,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             try:
                 new_producer_id = await self.host.metadata.producer_id()
             except RaftlogError as error:
-                # the error itself may name the leader of another partition
+                # Wrap the error, because it may point the client to the leader of a different partition.
                 raise Busy(f"no producer id is available now: {error}") from error
             self._decide(name, decide, done, new_producer_id)
         except RaftlogError as error:
@@ -390,14 +397,14 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 self._send_markers(self._coordinator, name, unwritten)
 
     def _refuse_delayed(self, name: str, request: _DelayedRequest) -> None:
-        """The request has waited too long: refuse it, and the caller may ask again."""
+        """Fail a request that has waited too long. The client may retry."""
         self._delayed[name].remove(request)
         if not self._delayed[name]:
             del self._delayed[name]
         request.done(None, request.refusal)
 
     def _decide_delayed(self, name: str) -> None:
-        """The transaction is complete: decide the requests that waited for it."""
+        """Decide the requests that were waiting for a transaction that is now complete."""
         for request in self._delayed.pop(name, ()):
             assert request.timer is not None
             request.timer.cancel()
@@ -419,7 +426,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         return result
 
     def _count_transaction(self, transaction: Transaction) -> None:
-        """Count a transaction that began or ended with this change."""
+        """Update the counters if this change began or ended a transaction."""
         counters, ended = self.host.counters, transaction.ended
         if ended is not None and self._open.get(ended.identity) == ended.number:
             del self._open[ended.identity]
@@ -433,15 +440,15 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
 
     @property
     def open_transactions(self) -> int:
-        """Number of open transactions of this partition; 0 unless this replica leads."""
+        """The number of open transactions in this partition, or 0 if this replica is not the leader."""
         return 0 if self._coordinator is None else len(self._open)
 
     def outcomes(self, wanted: Set[Identity], target: Target) -> tuple[list[MarkerRow], list[Identity]]:
-        """What the applied state says of these transactions.
+        """Look up the given transactions in the applied state.
 
         Returns:
-            (the partition's markers of those that have ended, unless all their markers are written; those
-            that are open)
+            The markers for ``target`` of the transactions that have ended but are not complete, and the
+            identities of the transactions that are still open.
         """
         coordinator = self._coordinator
         if coordinator is None:
@@ -457,8 +464,11 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def _track_end(
         self, coordinator: TransactionCoordinator, transaction: Transaction, is_urgent: bool
     ) -> None:
-        """If an applied change ends a transaction, have its markers sent: at once if that ``is_urgent``.
-        Otherwise the next transaction has begun, and its producer gets time to bring them along."""
+        """Schedule the sending of markers if an applied change has ended a transaction.
+
+        They are sent at once if ``is_urgent``. Otherwise the next transaction has already begun, and its
+        producer gets some time to carry the markers to the partitions itself.
+        """
         loop = asyncio.get_running_loop()
         name, ended = transaction.transactional_id, transaction.ended
         known = self._unwritten.get(name)
@@ -479,7 +489,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 _MARKER_DELAY_S, self._send_markers, coordinator, name, unwritten
             )
             return
-        # once the current batch of entries is applied
+        # Send the markers once the current batch of entries is applied.
         if not self._to_send:
             loop.call_soon(self._send_all)
         self._to_send.append(name)
@@ -495,7 +505,9 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def _send_markers(
         self, coordinator: TransactionCoordinator, name: str, unwritten: _UnwrittenMarkers
     ) -> None:
-        """Send the transaction's markers to the partitions that may lack them, unless that was done."""
+        """Send the transaction's markers to the partitions that may lack them, unless they were sent
+        already.
+        """
         if self._coordinator is not coordinator or self._unwritten.get(name) is not unwritten:
             return
         if unwritten.is_sent:
@@ -525,8 +537,11 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def _markers_written(
         self, coordinator: TransactionCoordinator, name: str, written: _UnwrittenMarkers
     ) -> None:
-        """Complete the transaction: at once if the next one cannot begin or end before, otherwise only if the
-        next one does not end soon."""
+        """Log the completion of a transaction whose markers are all written.
+
+        This happens at once if the next transaction cannot begin or end without it. Otherwise it happens only
+        if the next transaction does not end soon.
+        """
         if self._coordinator is not coordinator or self._unwritten.get(name) is not written:
             return
         written.stop()
@@ -540,7 +555,9 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def _remaining_targets(
         self, transaction: Transaction, unwritten: _UnwrittenMarkers
     ) -> set[Target] | None:
-        """The partitions that may lack the marker; None if this broker's metadata is too old to say."""
+        """Return the partitions that may lack the marker, or None if the local metadata is too old to
+        tell.
+        """
         if unwritten.left is None and self.host.metadata.image.applied_index >= transaction.topics_version:
             ended = transaction.ended
             assert ended is not None, transaction
@@ -548,7 +565,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         return unwritten.left
 
     def _targets(self, partitions: Iterable[Target], groups: Sequence[str]) -> list[Target]:
-        """The partitions, and the partitions of ``__groups`` to which the groups hash."""
+        """Return the given partitions, plus the partitions of ``__groups`` that the groups hash to."""
         targets = list(partitions)
         if groups:
             topic = internal_topic(self.host.metadata.image, GROUPS_TOPIC)
@@ -560,9 +577,11 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def _all_markers_written(
         self, staged: TransactionsState, identity: Identity, request: EndTransactionRequest
     ) -> bool:
-        """Whether all markers of the previous transaction are written. That includes the partitions to which
-        the producer has written in this transaction, as it reports: they accept its records only after the
-        marker."""
+        """Return True if all markers of the previous transaction are written.
+
+        Partitions that the producer reports having written to in the current transaction count as done,
+        because they accept its records only after the marker.
+        """
         name = request.transactional_id
         unwritten, present = self._unwritten.get(name), staged.transactions.get(name)
         if unwritten is None or present is None or present.identity != identity:
@@ -611,7 +630,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         return bool(self.machine.transactions)
 
     def _scan_at(self, due_ms: int) -> None:
-        """Look for overdue transactions at this leader time, unless that happens earlier anyway."""
+        """Schedule a scan for overdue transactions at this log time, unless an earlier scan is scheduled."""
         if due_ms >= self._scan_ms:
             return
         now_ms = self.leader_time_ms()
@@ -621,7 +640,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             self.call_later("scan", (at_ms - now_ms) / 1000, self._abort_overdue)
 
     def _abort_overdue(self) -> None:
-        """Abort transactions that are open for too long, and delete transactional ids that have expired."""
+        """Abort transactions that have been open for too long, and delete expired transactional ids."""
         self._scan_ms = self.leader_time_ms() + SCAN_MS
         self.call_later("scan", SCAN_MS / 1000, self._abort_overdue)
         try:
@@ -644,10 +663,12 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     # -- operators -------------------------------------------------------------------------------------------
 
     async def abort(self, request: AbortTransactionRequest, done: Done) -> None:
-        """Abort the transaction of a transactional id, or a hanging transaction at a partition. ``done(Empty,
-        None)`` is called when the abort is decided, or when the marker of the hanging transaction is
-        written."""
-        await self.confirm_leadership()  # a deposed leader could take a new transaction for a hanging one
+        """Abort a transactional id's transaction, or a transaction that is hanging in a partition.
+
+        ``done(Empty, None)`` is called when the abort is decided, or when the hanging transaction's marker is
+        written.
+        """
+        await self.confirm_leadership()  # a deposed leader could mistake a new transaction for hanging
         hanging = request.hanging
         if hanging is None:
             name = request.transactional_id
@@ -664,8 +685,8 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 and not request.transactional_id
                 and "epoch" in error.details
             ):
-                # The epoch is a term of another partition of __transactions, whose coordinator has forgotten
-                # the producer.
+                # The partition has seen a higher coordinator epoch, which is the term of another partition of
+                # __transactions whose coordinator has forgotten the producer. Retry with that epoch.
                 again = Marker(*identity, error.details["epoch"], False, ANY_NUMBER)
                 self._send(coordinator, again, target, partial(_reply_written, done))
             else:
@@ -716,7 +737,7 @@ def _time_out(
 
 
 def _reply_empty(done: Done, answer: Any, error: RaftlogError | None) -> None:
-    """Reply without the new identity, which only the producer may have."""
+    """Reply without the new producer id and epoch, which only the producer may learn."""
     done(None if error is not None else _EMPTY, error)
 
 
@@ -725,7 +746,7 @@ def _reply_written(done: Done, error: RaftlogError | None) -> None:
 
 
 def _all_partitions(request: EnlistRequest | EndTransactionRequest) -> tuple[Target, ...]:
-    """The partitions to which a transaction writes, and those in which it finishes tasks."""
+    """Return the partitions that a transaction writes to, and those in which it finishes tasks."""
     return tuple(dict.fromkeys((*request.partitions, *request.queues)))
 
 
