@@ -1,5 +1,5 @@
-"""Metrics of one broker. Begin with ``broker_metrics.py``; ``group_lag.py`` computes the lag of consumer
-groups.
+"""The metrics of one broker.
 
-Nothing in ``broker`` imports this package: ``actors/broker.py`` starts it.
+Begin with ``broker_metrics.py``. ``group_lag.py`` computes the lag of consumer groups. Nothing in ``broker``
+imports this package. Instead, ``actors/broker.py`` starts the sampling.
 """

@@ -1,7 +1,7 @@
-"""Makes a broker's metrics from its counters and from the state of its replicas.
+"""Computes a broker's metrics from its counters and from the state of its replicas.
 
-A sample takes about a microsecond per replica, every few seconds. :mod:`raftlog.telemetry.catalogue` says
-what the metrics mean.
+A sample is taken every few seconds, and costs about a microsecond per replica.
+:mod:`raftlog.telemetry.catalogue` explains what the metrics mean.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raftlog.telemetry.counters import Latency
 from raftlog.telemetry.process_memory import resident_bytes
 
 _DISK_TIMEOUT_S: Final = 1.0
-"""A disk that hangs must not hold up the metrics, which are needed most then."""
+"""How long to wait for the free disk space. A hanging disk must not block the metrics that reveal it."""
 _ROLES: Final = ("broker", "client", "controller")
 _TASK_STATES: Final = ("waiting", "running", "delayed")
 
@@ -37,9 +37,10 @@ class BrokerSampler:
     """Samples the metrics of one broker.
 
     Args:
-        broker: the broker to sample.
-        syncs: latency of its journal's syncs.
-        series_max: most time series per metric; see :func:`raftlog.telemetry.catalogue.limit_series`.
+        broker: The broker to sample.
+        syncs: The sync latency of the broker's journal (WAL).
+        series_max: The maximum number of time series per metric. See
+            :func:`raftlog.telemetry.catalogue.limit_series`.
     """
 
     def __init__(self, broker: Broker, syncs: Latency, series_max: int) -> None:
@@ -51,12 +52,12 @@ class BrokerSampler:
         self._free_bytes: int | None = None
         self._measuring: asyncio.Task[None] | None = None
         self._committed: dict[int, int] = {}
-        """Replica id -> commit index at the last sample, of replicas that led."""
+        """The commit index of each leading replica at the previous sample, by replica id."""
         self._leaderless: set[int] = set()
-        """Replicas that knew no leader at the last sample."""
+        """The ids of the replicas that knew no leader at the previous sample."""
 
     async def refresh(self) -> None:
-        """Update what takes I/O: the lag of consumer groups, dead letters, and the free space of the disk."""
+        """Update the values that need I/O: consumer group lag, dead letter counts and free disk space."""
         await self._group_lag.refresh()
         await self._count_dead_letters()
         if self._measuring is None or self._measuring.done():
@@ -70,10 +71,10 @@ class BrokerSampler:
             self._free_bytes = None
 
     def sample(self, loop_delay_s: float) -> list[Sample]:
-        """All metrics of this moment.
+        """Return the current value of every metric.
 
         Args:
-            loop_delay_s: how late the event loop made this call.
+            loop_delay_s: How late the event loop made this call.
         """
         found = [
             Sample(c.LOOP_DELAY, (loop_delay_s,)),
@@ -152,8 +153,10 @@ class BrokerSampler:
         yield Sample(c.OPEN_TRANSACTIONS, (transactions,))
 
     def _votes_on(self) -> bool:
-        """Whether this broker drains and still votes on the metadata. Then it may not be stopped, although it
-        may hold nothing else."""
+        """Return True if this broker is draining but is still a voter of the metadata group.
+
+        Such a broker must not be stopped yet, even if it holds no other replicas.
+        """
         broker = self._broker
         known = broker.image.brokers.get(broker.broker_id)
         return (
@@ -163,8 +166,10 @@ class BrokerSampler:
         )
 
     def _is_under_replicated(self, replica: Replica[Any], committed: int) -> bool:
-        """Whether too few voters have the entries that were committed at the last sample. Later entries may
-        still be on their way."""
+        """Return True if too few voters have the entries that were committed at the previous sample.
+
+        Newer entries are ignored, because they may still be in flight.
+        """
         node, is_up = replica.node, self._broker.peers.is_up
         progress = node.progress
         able = sum(
@@ -189,7 +194,7 @@ class BrokerSampler:
         for (topic, _), count in zip(led, counts, strict=True):
             dead[topic.name] += count or 0
         for (topic, _), count in zip(led, counts, strict=True):
-            if count is None:  # an alert must not end because a coordinator is away
+            if count is None:  # keep the old count, so that an unreachable coordinator does not end an alert
                 dead[topic.name] = max(dead[topic.name], self._dead[topic.name])
         self._dead = dead
 

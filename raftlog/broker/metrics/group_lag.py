@@ -1,10 +1,12 @@
 """Computes the lag of the consumer groups that a broker coordinates.
 
-The committed offsets are in the coordinator's state. The end of a partition is known here if this broker has
-a replica of it. The other ends are asked of their leaders, with one request per broker. No leadership is
-confirmed with a quorum and no quiet Raft group is woken, so the values may be slightly outdated.
+The committed offsets are in the coordinator's state. A partition's end offset is known locally if this broker
+has a replica of it. The other end offsets are requested from the brokers that have them, with one request per
+broker. No leadership is confirmed with a quorum and no quiesced Raft group is woken, so the values may be
+slightly stale.
 
-Where a group has committed nothing, it is behind by everything there is: that is where a consumer begins.
+If a group has no committed offset for a partition, all its records count as lag, because a consumer would
+start at the beginning.
 """
 
 from __future__ import annotations
@@ -27,9 +29,9 @@ from raftlog.state.metadata import MetadataState
 _ASK_TIMEOUT_S: Final = 2.0
 
 PartitionName = tuple[str, int]
-"""(topic, partition)."""
+"""Identifies a partition as (topic name, partition number)."""
 Span = tuple[int, int]
-"""The first offset of a partition, and the one after its last committed record."""
+"""A partition's first offset, and the offset after its last committed record."""
 
 
 class _Read(NamedTuple):
@@ -38,21 +40,21 @@ class _Read(NamedTuple):
     group: str
     partition_name: PartitionName
     committed: int | None
-    """The offset of the next record to read; None: nothing was committed."""
+    """The group's committed offset (the next record to read), or None if it has not committed one."""
 
 
 class GroupLag:
     """The lag of the groups that one broker coordinates.
 
     Args:
-        host: the coordinating broker.
-        replicas: those that run there.
+        host: The coordinating broker.
+        replicas: The replicas that run on that broker.
 
     Attributes:
-        lag: (group, topic, partition) -> records between the committed offset, or the first one, and the
-            partition's end.
-        consumed: (group, topic) -> total growth of the group's committed offsets, since the broker began to
-            coordinate the group.
+        lag: For each (group, topic, partition), the number of records from the committed offset, or from the
+            first offset if there is none, to the end of the partition.
+        consumed: For each (group, topic), the total growth of the committed offsets since this broker began
+            to coordinate the group.
     """
 
     def __init__(self, host: ClusterHost, replicas: ReplicaTable) -> None:
@@ -64,7 +66,7 @@ class GroupLag:
         self.consumed: dict[tuple[str, str], int] = {}
 
     async def refresh(self) -> None:
-        """Compute the lag of all groups. Partitions whose leader does not answer are left out."""
+        """Compute the lag of all groups. Partitions whose brokers do not respond are left out."""
         reads = list(self._reads())
         spans = self._local_spans({each.partition_name for each in reads})
         await self._ask_leaders({each.partition_name for each in reads} - spans.keys(), spans)
@@ -76,7 +78,7 @@ class GroupLag:
         self._count_consumed(reads)
 
     def _reads(self) -> Iterator[_Read]:
-        """Every partition of the topics in which a group has committed offsets, or to which it subscribes."""
+        """Yield every partition of the topics that a group subscribes to or has committed offsets for."""
         image = self._host.image
         for replica in self._replicas:
             if not isinstance(replica, GroupReplica) or replica.staged is None:
@@ -92,7 +94,9 @@ class GroupLag:
                         yield _Read(group, (topic.name, index), None if known is None else known.offset)
 
     def _local_spans(self, wanted: set[PartitionName]) -> dict[PartitionName, Span]:
-        """Starts and ends of partitions that have a replica on this broker with a known leader."""
+        """Return the start and end offsets of the partitions that have a local replica with a known
+        leader.
+        """
         return {
             partition_name: (replica.first_offset, replica.committed_offset)
             for replica in self._replicas
@@ -103,7 +107,7 @@ class GroupLag:
         }
 
     async def _ask_leaders(self, missing: set[PartitionName], spans: dict[PartitionName, Span]) -> None:
-        """Add those of partitions that have no such replica on this broker."""
+        """Request the offsets of the ``missing`` partitions from their brokers, and add them to ``spans``."""
         image = self._host.image
         topics: dict[int, set[str]] = {}
         for name, partition in missing:
@@ -113,7 +117,7 @@ class GroupLag:
         for answer in answers:
             for row in () if answer is None else answer.replicas:
                 partition_name = row.topic, row.partition
-                if partition_name in missing:  # of several replicas the leader has the highest offsets
+                if partition_name in missing:  # take the maximum, since the leader has the highest offsets
                     start, end = spans.get(partition_name, (0, 0))
                     spans[partition_name] = max(row.start_offset, start), max(row.committed_offset, end)
 
@@ -141,7 +145,7 @@ class GroupLag:
 
 
 def _subscribed(machine: GroupsState, group: str, image: MetadataState) -> set[bytes]:
-    """Ids of the topics to which the members of a group subscribe."""
+    """Return the ids of the topics that a group's members subscribe to."""
     known = machine.groups.get(group)
     found = set() if known is None else {topic_id for topic_id, _ in known.topics.values()}
     classic = machine.classic.get(group)

@@ -1,11 +1,16 @@
-"""Handles the requests that reach a broker's server.
+"""The handlers of the requests that reach a broker's server.
 
-Begin with ``dispatcher.py``: it has the handler of every request, or the module that has it. ``produce.py``
-and ``fetch.py`` handle records; ``reading.py`` reads what a fetch may return, also for Kafka clients, and
-``truncation_check.py`` finds consumers whose records were lost. ``coordinator_requests.py`` passes requests
-on to group and transaction coordinators, ``admin_requests.py`` those about topics and brokers, and
-``controller_requests.py`` the controller's.
-``security_requests.py`` handles those about users, ACLs and quotas, ``schedule_requests.py`` those about
-repeating tasks. ``status.py`` describes brokers and their replicas. ``permissions.py`` has a table of what
-users need for each request.
+Begin with ``dispatcher.py``, which handles each request or passes it to another module:
+
+- ``produce.py`` and ``fetch.py`` write and read records. ``reading.py`` decides what a fetch may return, also
+  for Kafka clients. ``truncation_check.py`` detects consumers whose records were lost.
+- ``coordinator_requests.py`` forwards requests to the group and transaction coordinators.
+- ``admin_requests.py`` changes topics and brokers, and ``controller_requests.py`` serves the controller.
+- ``security_requests.py`` manages users, ACLs and quotas. ``permissions.py`` has the table of the permissions
+  that each request needs.
+- ``queue_requests.py`` serves task queues, and ``schedule_requests.py`` manages repeating tasks.
+- ``status.py`` describes brokers and their replicas.
+
+A leader's *staged* state includes its uncommitted entries. A *volume* is a compacted or remote segment file,
+and a *cut* is a snapshot of the whole cluster in the archive.
 """

@@ -1,7 +1,7 @@
 """Handles requests that change topics and brokers.
 
-Partitions are added to a topic at once. A new replication factor, and which brokers are draining, is only
-stored in the metadata, and the controller carries it out.
+New partitions are added to a topic immediately. A new replication factor or a broker's draining flag is only
+stored in the metadata, and the controller then moves the replicas.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ from raftlog.state.metadata_commands import (
 
 
 class AdminRequests:
-    """Handlers for the requests of ``rpc_cluster`` that users send.
+    """Handlers for the administrative requests in ``rpc_cluster`` that users send.
 
     Args:
-        broker: the broker that answers.
+        broker: The broker that serves the requests.
     """
 
     def __init__(self, broker: Broker) -> None:
@@ -84,7 +84,9 @@ class AdminRequests:
     def _add_partitions(
         self, staged: MetadataState, topic: Topic, request: AlterTopicRequest
     ) -> list[Command]:
-        """Commands that give the topic as many partitions as requested; none if it has them already."""
+        """Return the commands that grow the topic to the requested partition count, if it is not there
+        yet.
+        """
         current, wanted = len(topic.partitions), request.partitions
         if wanted == current:
             return []

@@ -1,4 +1,7 @@
-"""Answers the controller, with no more than what has changed: the metadata, and what this broker leads."""
+"""Serves the controller's polls for the metadata and for the partitions that this broker leads.
+
+Each response contains only what has changed since the previous one.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,13 @@ from raftlog.net.server import Reply
 from raftlog.record.frame import Buffer
 
 _ENTRIES_MAX: Final = 2000
-"""To restore a snapshot is quicker than to apply more."""
+"""The maximum number of metadata entries to send. Beyond that, restoring a snapshot is faster."""
 _SIZE_BITS: Final = 4
-"""A partition's size is news if one of its so many highest bits has changed: by 6 to 12 percent."""
+"""A partition's size counts as changed if one of this many leading bits differs (by 6 to 12 percent)."""
 
 
 class Host(CutMakerHost, Protocol):
-    """The broker."""
+    """The parts of the broker that the controller's requests need."""
 
     runtime: Runtime
 
@@ -41,8 +44,8 @@ class ControllerRequests:
     """Handlers for the controller's requests.
 
     Args:
-        broker: the broker that answers.
-        describe: returns what it says of itself.
+        broker: The broker that serves the requests.
+        describe: Returns the broker's description of itself.
     """
 
     def __init__(self, broker: Host, describe: Callable[[], BrokerRow]) -> None:
@@ -58,7 +61,7 @@ class ControllerRequests:
 
     @property
     def silent_s(self) -> int:
-        """Seconds since a controller last asked this broker; -1: none has."""
+        """The seconds since a controller last polled this broker, or -1 if none has."""
         return -1 if self._asked_at is None else int(asyncio.get_running_loop().time() - self._asked_at)
 
     def _get_image(self, request: ImageRequest, payload: memoryview, reply: Reply) -> None:
@@ -114,7 +117,11 @@ class ControllerRequests:
         reply.ok(report)
 
     async def _measure(self) -> None:
-        """For the next report: a broker whose disk is busy must not seem to be away."""
+        """Measure the free disk space in the background, for the next report.
+
+        The current report does not wait for this, because a broker with a busy disk must not appear to be
+        down.
+        """
         with suppress(RaftlogError):
             self._free_bytes = await self._broker.free_bytes()
 

@@ -1,7 +1,7 @@
 """Handles requests about consumer groups and transactions.
 
-A request names a partition of an internal topic. The replica of that partition on this broker decides, or
-answers with the leader.
+Each request names a partition of an internal topic. If this broker's replica of that partition is the leader,
+it decides on the request. Otherwise the response names the leader.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ Handler = Callable[[Any, memoryview, Reply], None]
 
 
 class CoordinatorRequests:
-    """The handlers of these requests.
+    """Handlers for the requests to group and transaction coordinators.
 
     Args:
-        broker: the broker that answers.
+        broker: The broker that serves the requests.
 
     Attributes:
-        handlers: type of the request -> its handler.
+        handlers: The handler for each request type.
     """
 
     def __init__(self, broker: Broker) -> None:
@@ -74,7 +74,7 @@ class CoordinatorRequests:
     def _reply_when_committed(
         self, replica_type: type[C], handle_request: Callable[[C, Any, Any], None]
     ) -> Handler:
-        """A handler that answers when the decision about the request is committed."""
+        """Create a handler that responds once the decision about the request is committed."""
 
         def handle(request: Any, payload: memoryview, reply: Reply) -> None:
             handle_request(self._find(request, replica_type), request, partial(answer, reply))
@@ -84,7 +84,7 @@ class CoordinatorRequests:
     def _reply_when_confirmed(
         self, replica_type: type[C], handle_request: Callable[[C, Any], Coroutine[Any, Any, rpc.Struct]]
     ) -> Handler:
-        """A handler that answers once the leadership is confirmed."""
+        """Create a handler that responds once the replica's leadership is confirmed."""
 
         def handle(request: Any, payload: memoryview, reply: Reply) -> None:
             self._broker.spawn(
@@ -115,7 +115,7 @@ class CoordinatorRequests:
         return await replica.describe(request)
 
     def connection_lost(self, connection: ServerConnection) -> None:
-        """A client's connection broke: shorten the sessions of group members that used it."""
+        """Shorten the sessions of the group members that used a connection that has broken."""
         for replica in self._broker.replicas:
             if isinstance(replica, GroupReplica):
                 replica.connection_lost(connection)
@@ -148,7 +148,7 @@ class CoordinatorRequests:
     # -- topics ----------------------------------------------------------------------------------------------
 
     def missing_topics(self, names: Sequence[str]) -> list[str]:
-        """The internal topics among these names that do not exist yet."""
+        """Return the internal topics among these names that do not exist yet."""
         known = self._broker.metadata.image.topics
         return [name for name in COORDINATOR_TOPICS if name in names and name not in known]
 
@@ -156,7 +156,7 @@ class CoordinatorRequests:
 async def _describe_transactions(
     replica: TransactionReplica, request: txn.DescribeTransactionsRequest
 ) -> txn.DescribeTransactionsResponse:
-    """Describe transactions, with times by the wall clock."""
+    """Describe transactions, converting their log times to wall-clock times."""
     rows = (await replica.describe(request)).transactions
     return txn.DescribeTransactionsResponse(
         [
@@ -171,7 +171,7 @@ async def _describe_transactions(
 
 
 async def _abort(replica: TransactionReplica, request: txn.AbortTransactionRequest) -> rpc.Struct:
-    """Carry out an operator's abort, and wait for its end."""
+    """Abort a transaction at an operator's request, and wait for the result."""
     done: asyncio.Future[rpc.Struct] = asyncio.get_running_loop().create_future()
 
     def on_result(result: Any, error: Exception | None) -> None:

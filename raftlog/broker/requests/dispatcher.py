@@ -1,4 +1,4 @@
-"""Dispatches the requests that reach a broker's server: one method for each request of the rpc catalogue."""
+"""Dispatches each request that reaches a broker's server to the handler for its type."""
 
 from __future__ import annotations
 
@@ -66,19 +66,18 @@ from raftlog.version import software_version
 logger = logging.getLogger("raftlog.broker")
 
 FindReplica: TypeAlias = Callable[[bytes, int], PartitionReplica]
-"""Returns a partition's replica on this broker, or raises why this partition is not served."""
+"""Returns this broker's replica of a partition, or raises an error that says why it is not served."""
 DISK_TIMEOUT_S: Final = 0.5
-"""How long a status request waits for the disk's free space."""
+"""How long a status request waits for the measurement of free disk space."""
 _ROWS_AT_ONCE: Final = 128
-"""After so many replicas were described, which takes a millisecond or two, the event loop does other
-things."""
+"""The number of replicas to describe, which takes 1 to 2 ms, before yielding to the event loop."""
 
 
 class RequestDispatcher:
     """The request handler of a broker's server.
 
     Args:
-        broker: the broker that answers.
+        broker: The broker that serves the requests.
     """
 
     def __init__(self, broker: Broker) -> None:
@@ -113,8 +112,10 @@ class RequestDispatcher:
             rpc.FetchRequest: self._fetch,
             rpc.ListOffsetsRequest: self._list_offsets,
         }
-        """Handlers of requests of which single partitions may be refused. They are given a function that
-        finds the others."""
+        """The handlers of requests in which access can be denied for individual partitions.
+
+        Each receives a function that checks the permission and returns the partition's replica.
+        """
         self._coordination = CoordinatorRequests(broker)
         self._handlers |= self._coordination.handlers
         self._handlers |= AdminRequests(broker).handlers
@@ -129,27 +130,29 @@ class RequestDispatcher:
 
     @cached_property
     def _fetches(self) -> FetchSessions:
-        """Made with the first connection: the broker has no replicas before it has read its metadata."""
+        """The fetch sessions, created on first use because the broker has no replicas until it reads its
+        metadata.
+        """
         broker = self._broker
         return FetchSessions(broker.replicas.partition, broker.spawn, broker.counters)
 
     @cached_property
     def _topic_rows(self) -> TopicRows:
-        """Made with the first request, too."""
+        """The cache of topic descriptions, created on first use."""
         broker = self._broker
         return TopicRows(lambda: broker.image.topics, broker.leaders, broker.replicas.by_id)
 
     @cached_property
     def _claims(self) -> ProducerClaims:
-        """Made with the first claim."""
+        """Verifies the producer ids that users name in their requests. Created on first use."""
         return ProducerClaims(self._broker.access, self._broker.enlistments)
 
     # -- Handler ---------------------------------------------------------------------------------------------
 
     def on_open(self, connection: ServerConnection) -> None:
         if not hasattr(self._broker, "metadata"):
-            # the server listens already, because peers need its address, but the metadata are still being
-            # read
+            # The server is already listening, because peers need its address, but the metadata is still being
+            # read.
             raise Busy(f"broker {self._broker.broker_id} is starting")
         peer = connection.peer
         if self._broker.is_being_saved and peer.role == "client":
@@ -176,7 +179,7 @@ class RequestDispatcher:
     def _serve_user(
         self, connection: ServerConnection, request: rpc.Request[Any], payload: memoryview, reply: Reply
     ) -> None:
-        """Serve a request as far as the user has the permissions for it."""
+        """Serve a request from an untrusted client, as far as the user's permissions allow."""
         check_size(request)
         rule = PERMISSIONS.get(type(request))
         if isinstance(rule, PerPartition):
@@ -212,23 +215,28 @@ class RequestDispatcher:
     def _find_permitted(
         self, connection: ServerConnection, operation: Operation, topic_id: bytes, partition: int
     ) -> PartitionReplica:
-        """The replica of a partition, if the user may do this to its topic now."""
+        """Return a partition's replica, after checking that the user may perform the operation on its
+        topic.
+        """
         self._access_of(connection).check_topic_id(operation, topic_id)
         return self._broker.replicas.partition(topic_id, partition)
 
     def _find_readable(
         self, connection: ServerConnection, topic_id: bytes, partition: int
     ) -> PartitionReplica:
-        """The same for a fetch, which looks more than once before it answers. So only the answer's refusals
-        are noted."""
+        """Return a partition's replica for a fetch, after checking that the user may read its topic.
+
+        A fetch checks several times before it responds, so a denial is not audited here. Only the denials in
+        the response are.
+        """
         self._access_of(connection).decide_topic_id(Operation.READ, topic_id)
         return self._broker.replicas.partition(topic_id, partition)
 
     def serve(self, request: rpc.Request[Any], payload: memoryview, reply: Reply) -> None:
-        """Serve a request, whoever has sent it: who calls this has checked permissions.
+        """Serve a request from any sender. The caller must already have checked the permissions.
 
         Raises:
-            RaftlogError: it is refused, and ``reply`` was not used.
+            RaftlogError: The request is rejected, and ``reply`` was not used.
         """
         self._handlers[type(request)](request, payload, reply)
 
@@ -246,7 +254,7 @@ class RequestDispatcher:
         try:
             self._handle_peer_message(connection, message, payload)
         except ProtocolError as error:
-            # a message is missing or wrong, so the peer's next ones cannot be trusted either
+            # A message is missing or invalid, so the peer's later messages cannot be trusted either.
             logger.warning("broker %d closed %r: %s", broker.broker_id, connection, error)
             connection.close(error)
 
@@ -358,7 +366,7 @@ class RequestDispatcher:
     def _metadata(self, request: rpc.MetadataRequest, payload: memoryview, reply: Reply) -> None:
         broker_id = self._broker.broker_id
         if broker_id not in self._broker.metadata.image.brokers:
-            # these metadata are older than this broker, so a topic that is missing in them may exist
+            # The metadata predates this broker's registration, so a topic that it lacks may well exist.
             raise Busy(f"broker {broker_id} does not have the metadata yet")
         missing = self._coordination.missing_topics(request.topics or ())
         if missing:
@@ -377,7 +385,8 @@ class RequestDispatcher:
         service = broker.metadata
         image = service.image
         unknown = []
-        state = image.applied_index + broker.leaders.revision + 1  # each of them only grows
+        # both only grow, so any change alters the sum
+        state = image.applied_index + broker.leaders.revision + 1
         if request.seen == state:
             topics = []
         elif request.topics is None:
@@ -392,7 +401,7 @@ class RequestDispatcher:
                     topics.append(topic)
         leader = service.replica.leader_broker
         if leader is not None and leader != broker.broker_id and not broker.liveness.is_heard(leader):
-            leader = None  # a learner keeps the last leader that it knew, but clients must not rely on it
+            leader = None  # a learner remembers its last leader, which may be stale
         return rpc.MetadataResponse(
             cluster_id=broker.identity.cluster_id,
             brokers=[] if request.without_brokers else broker_rows(broker),
@@ -411,8 +420,11 @@ class RequestDispatcher:
         self._broker.metadata.delete_topic(request, partial(self._answer_when_ended, request.name, reply))
 
     def _answer_when_ended(self, name: str, reply: Reply, result: Any, error: RaftlogError | None) -> None:
-        """Answer a request to create or delete a topic, once no deleted one of this name can get a record any
-        more. A repeated request is refused, because what it asks for is done: that is said as late."""
+        """Respond to a request to create or delete a topic, once no deleted topic of that name can accept
+        records.
+
+        A repeated request fails because its work is already done. That error is delayed in the same way.
+        """
 
         async def wait() -> Any:
             await self._broker.deleted_topics.wait_until_ended(name)
@@ -490,7 +502,7 @@ class RequestDispatcher:
     # -- the archive -----------------------------------------------------------------------------------------
 
     def _want_cut(self, request: WantCutRequest, payload: memoryview, reply: Reply) -> None:
-        self._broker.metadata.replica.check_leading()  # a cut needs no room on this disk
+        self._broker.metadata.replica.check_leading()  # an archive snapshot needs no local disk space
         self._broker.cut_part.is_wanted.set()
         reply.ok(rpc.Empty())
 
@@ -528,7 +540,9 @@ class RequestDispatcher:
         )
 
     async def _reply_with_everything(self, reply: Reply) -> None:
-        """Describe all replicas, and the disk's free space. If the disk stalls, answer without the latter."""
+        """Describe all replicas and the free disk space. If the disk stalls, respond without the free
+        space.
+        """
         rows = []
         for number, replica in enumerate(list(self._broker.replicas), 1):
             if number % _ROWS_AT_ONCE == 0:
@@ -567,7 +581,7 @@ class RequestDispatcher:
 async def _reply_with_bytes(
     reply: Reply, work: Callable[[], Coroutine[Any, Any, tuple[rpc.Struct, bytes]]]
 ) -> None:
-    """Answer a broker whose replica lacks these bytes. If this fails, it asks another broker."""
+    """Send bytes that another broker has requested. If this fails, that broker asks a different one."""
     with failing(reply):
         answer, data = await work()
         reply.ok(answer, (data,))

@@ -1,8 +1,8 @@
-"""Finds the fetch session of a request, and limits what all sessions remember.
+"""Finds the fetch session of a request, and limits how many partitions the sessions remember.
 
-A session belongs to its connection. So its requests and answers arrive in order, and if one is lost, the
-session is lost too. Past a limit further partitions are not remembered: the next answer has a row for each,
-even if there are no records, and the consumer asks again after a pause.
+A session belongs to its connection. Its requests and responses therefore arrive in order, and if one is lost,
+the session is lost too. Partitions beyond the limit are not remembered. The next response has a row for each
+of them even if there are no records, and the consumer requests them again after a pause.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from raftlog.telemetry.counters import Counters
 logger = logging.getLogger("raftlog.broker")
 
 CONNECTION_MAX: Final = 100_000
-"""How many partitions the sessions of one connection remember. A partition takes less than 1 KB."""
+"""The maximum number of partitions in all sessions of one connection. Each takes less than 1 KB."""
 BROKER_MAX: Final = 400_000
-"""How many partitions all sessions remember."""
+"""The maximum number of partitions in all fetch sessions of a broker."""
 
 
 class _ConnectionSessions:
@@ -35,7 +35,7 @@ class _ConnectionSessions:
         self.by_number: dict[int, FetchSession] = {}
         self.room = room
         self.is_told = False
-        """The log says that the room is full."""
+        """True once a warning has been logged that this connection reached the partition limit."""
 
 
 class FetchSessions:
@@ -65,11 +65,13 @@ class FetchSessions:
         find: Callable[[bytes, int], PartitionReplica] | None = None,
         refused: Callable[[PermissionDenied], None] = lambda error: None,
     ) -> None:
-        """Answer a request that came on ``connection``.
+        """Serve a fetch request that arrived on ``connection``.
 
         Args:
-            find: for a client that may not read everything. A session keeps that of its first request.
-            refused: is told of each partition that is answered with this error; kept in the same way.
+            find: A replica lookup that checks permissions, for a client that may not read everything. A
+                session keeps the one from its first request.
+            refused: Called for each partition that is rejected with PermissionDenied. A session also keeps
+                this from its first request.
         """
         find = find or self._find
         if not request.session:

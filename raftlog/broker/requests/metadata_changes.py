@@ -18,14 +18,16 @@ def propose_changes(
     reply: Reply,
     done: Callable[[], Any],
 ) -> None:
-    """Decide against the staged metadata, and propose the commands. If there are none, or the request is
-    refused, answer once the leadership is confirmed.
+    """Decide on a request against the leader's latest metadata, and propose the resulting commands.
+
+    If there are no commands, or the request is rejected, the response is sent once the leadership is
+    confirmed.
 
     Args:
-        replica: of the metadata group; it leads.
-        decide: returns the commands, or raises the refusal.
-        reply: for the answer.
-        done: makes the answer when all commands are applied.
+        replica: The leading replica of the metadata group.
+        decide: Returns the commands, or raises an error to reject the request.
+        reply: Receives the response.
+        done: Builds the response once all commands are applied.
     """
 
     def confirmed(_: Any, error: RaftlogError | None) -> None:
@@ -48,7 +50,7 @@ def propose_changes(
 def _propose(
     replica: MetadataReplica, commands: Sequence[Command], reply: Reply, done: Callable[[], Any]
 ) -> None:
-    """Propose the commands in order. Answer when the last is applied, or with the first error."""
+    """Propose the commands in order. Respond when the last one is applied, or with the first error."""
     if not commands:
         answer(reply, done(), None)
         return

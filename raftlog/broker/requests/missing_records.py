@@ -1,7 +1,7 @@
-"""What readers are told of records that no replica has any more.
+"""Handles reads of records that no replica has any more.
 
-They get an error that says where the next records are. If the topic accepts losses
-(``unclean_leader_election``), they go on there by themselves, as behind records that compaction has removed.
+The reader gets an error that says where the next records are. If the topic accepts data loss
+(``unclean_leader_election``), the read skips to those records automatically, as it does after compaction.
 """
 
 from __future__ import annotations
@@ -13,17 +13,19 @@ from raftlog.storage.replica_log import ReplicaLog
 
 
 async def read_around(replica: PartitionReplica, offset: int, bytes_max: int, end: int) -> list[Buffer]:
-    """As :meth:`PartitionReplica.read`, for a reader that may read up to ``end``.
+    """Read like :meth:`PartitionReplica.read`, but skip lost records if the topic allows that.
+
+    ``end`` is the offset up to which the reader may read.
 
     Raises:
-        CorruptBatch: the records at ``offset`` are missing for good.
+        CorruptBatch: The records at ``offset`` are permanently lost.
     """
     try:
         return await replica.read(offset, bytes_max)
     except DamagedData as error:
         lost = _find_lost(replica, offset, error)
         if lost is None:
-            raise  # another replica repairs it
+            raise  # the damage can be repaired from another replica
         following, why = lost
         if replica.settings.unclean_leader_election and following < end:
             return await read_around(replica, following, bytes_max, end)
@@ -31,7 +33,9 @@ async def read_around(replica: PartitionReplica, offset: int, bytes_max: int, en
 
 
 def _find_lost(replica: PartitionReplica, offset: int, error: DamagedData) -> tuple[int, str] | None:
-    """The offset after the records that are lost at ``offset``, and why they are; None: they are not."""
+    """If the record at ``offset`` is lost, return the offset after the lost range and the reason, else
+    None.
+    """
     for first, following in replica.log.missing_ranges():
         if first <= offset < following:
             return following, "damaged, and no other replica has them"

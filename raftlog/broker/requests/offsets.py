@@ -1,4 +1,4 @@
-"""Finds offsets: where a partition begins and ends, and its first record that has reached a time."""
+"""Looks up offsets: the start and end of a partition, and its first record at or after a timestamp."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _READ_BYTES: Final = 256 << 10
 
 
 class OffsetHost(Protocol):
-    """What the search needs of its broker."""
+    """The parts of the broker that offset lookups need."""
 
     @property
     def outcomes(self) -> TransactionOutcomes: ...
@@ -32,7 +32,7 @@ class OffsetHost(Protocol):
 
 
 class FoundRecord(NamedTuple):
-    """A record that was found by its time."""
+    """A record that was found by its timestamp."""
 
     offset: int
     timestamp_ms: int
@@ -42,8 +42,10 @@ class FoundRecord(NamedTuple):
 async def list_offsets(
     host: OffsetHost, request: rpc.ListOffsetsRequest, find: Callable[[bytes, int], PartitionReplica]
 ) -> rpc.ListOffsetsResponse:
-    """Answer all queries of a request. ``find`` returns a partition's replica on this broker, or raises why
-    there is no answer."""
+    """Answer all queries of a ListOffsets request.
+
+    ``find`` returns this broker's replica of a partition, or raises the error to report for that partition.
+    """
     searching = defaultdict[tuple[bytes, int], asyncio.Lock](asyncio.Lock)
 
     async def answer(query: rpc.OffsetQuery) -> rpc.OffsetAnswer:
@@ -63,13 +65,14 @@ async def _answer_query(
     try:
         replica = find(query.topic_id, query.partition)
         if query.timestamp_ms == rpc.OFFSET_EARLIEST:
-            # Without asking a quorum: a consumer may begin with thousands of partitions. If this broker does
-            # not know yet that it was deposed, the offset may have been deleted, as it may be a moment later.
+            # The leadership is not confirmed with a quorum here, because a consumer may start with thousands
+            # of partitions. If this broker was deposed without knowing it, the offset may already be deleted,
+            # but that could equally happen a moment later.
             begin = replica.machine.log_start
             replica.check_readable(begin)
             return rpc.OffsetAnswer(None, begin, -1)
-        # a client that reads until the end must get every record that was acknowledged before, also by a
-        # later leader
+        # A client that reads to the end must get every record that was acknowledged before this request,
+        # including those acknowledged by a newer leader.
         await replica.confirm_leadership()
         if query.timestamp_ms != rpc.OFFSET_LATEST:
             found = await find_record(host, replica, query.timestamp_ms)
@@ -81,7 +84,7 @@ async def _answer_query(
 
 
 async def find_end(host: OffsetHost, replica: PartitionReplica, isolation: int) -> int:
-    """The offset after the last record for readers of this isolation."""
+    """Return the offset after the last record that readers with this isolation level may see."""
     if isolation == rpc.READ_COMMITTED and replica.machine.open:
         await host.outcomes.catch_up(replica)
     return readable_end(replica, isolation)
@@ -91,17 +94,17 @@ async def find_record(host: OffsetHost, replica: PartitionReplica, timestamp_ms:
     """Find the first committed record whose timestamp is at least ``timestamp_ms``.
 
     Returns:
-        (offset, timestamp); None if there is none.
+        The record's offset, timestamp and term, or None if there is no such record.
 
     Raises:
-        StorageFailed, DamagedData, OffsetOutOfRange: the log cannot be read.
+        StorageFailed, DamagedData, OffsetOutOfRange: The log cannot be read.
     """
     log, machine, limit = replica.log, replica.machine, replica.node.applied
     found = await log.find_time(timestamp_ms, limit)
     if found is None:
         return None
-    # Usually the record is in the batch that was found. It is not if that batch has been removed in part, or
-    # if it is a transaction marker.
+    # The record is usually in the batch that was found. The search continues if that batch was partly removed
+    # or is a transaction marker.
     offset, bytes_max = max(found, machine.log_start), 1
     while buffers := await log.read(offset, limit, bytes_max):
         for buffer in buffers:
@@ -116,7 +119,8 @@ async def find_record(host: OffsetHost, replica: PartitionReplica, timestamp_ms:
                 search = partial(find_time, batch, timestamp_ms, machine.log_start)
                 try:
                     record: tuple[int, int] | None = await host.runtime.compute(search)
-                except CorruptBatch:  # of an old release; whoever reads it is told how to continue
+                # An old release wrote this batch. A consumer that reads it is told how to skip it.
+                except CorruptBatch:
                     return FoundRecord(header.base_offset, header.max_timestamp, frame.term)
                 if record is not None:
                     return FoundRecord(*record, frame.term)
@@ -125,11 +129,12 @@ async def find_record(host: OffsetHost, replica: PartitionReplica, timestamp_ms:
 
 
 async def find_newest_record(host: OffsetHost, replica: PartitionReplica) -> FoundRecord | None:
-    """Find the first committed record with the greatest timestamp. The log knows only the greatest time of
-    all batches, and that may be a transaction marker's: then the search goes back, in steps that double, and
-    halves the last one.
+    """Find the first committed record with the greatest timestamp.
 
-    Returns and raises as :func:`find_record`.
+    The log only knows the greatest timestamp of all batches, which may belong to a transaction marker. In
+    that case the search goes back in doubling steps, and then bisects the last step.
+
+    The result and the errors are as for :func:`find_record`.
     """
     time_ms = replica.log.greatest_time(replica.node.applied)
     found, step_ms, too_late_ms = None, 1, time_ms

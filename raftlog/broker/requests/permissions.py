@@ -1,17 +1,18 @@
-"""What users need for each request of raftlog's own protocol, and what they see of the answers.
+"""The permissions that each request of raftlog's own protocol needs, and what users see of the responses.
 
-``PERMISSIONS`` is the table. The operations are those of Kafka's authorizer. Clients that know the cluster's
-secret are no users, and may do everything.
+``PERMISSIONS`` is the table of rules. The operations are those of Kafka's authorizer. Clients that know the
+cluster secret do not count as users, and may do everything.
 
-- If an answer has an error for each partition, only the partitions that the user may not use are refused.
-  Otherwise the whole request is.
-- A list leaves out what the user may not see. Who asks for it by name is refused, whether it exists or not.
-- A request without a row is refused.
-- A request that names a producer without its coordinator hearing of it has a ``claim``, which is confirmed
-  first (``producer_claims``).
+- If a response has an error field for each partition, only the partitions that the user may not use are
+  rejected. Otherwise the whole request is rejected.
+- A listing leaves out what the user may not see. A request that names such a resource is rejected, whether
+  the resource exists or not.
+- A request type that is not in the table is rejected.
+- A request that names a producer but does not go to its coordinator has a ``claim``, which is verified first
+  (``producer_claims``).
 
-``docs/contributing/REQUESTS.md`` says of each request whose identity it names, what its numbers cost and
-what it leaves.
+For each request, ``docs/contributing/REQUESTS.md`` lists whose identity it names, how much work its numeric
+fields can cause, and what state it leaves behind.
 """
 
 from __future__ import annotations
@@ -55,16 +56,16 @@ ALTER_CONFIGS: Final = Operation.ALTER_CONFIGS
 IDEMPOTENT_WRITE: Final = Operation.IDEMPOTENT_WRITE
 
 _FOR_PRODUCERS: Final = ("max_message_bytes", "cleanup_policy")
-"""Settings of a topic that producers have to know. Whoever sees the topic sees them."""
+"""The topic settings that producers need, which are shown to every user who can see the topic."""
 
 
 class UserAccess:
-    """What one user may do and see now.
+    """The current permissions of one user.
 
     Args:
-        access: decides.
-        image: the applied metadata.
-        client: the user.
+        access: Makes the authorization decisions.
+        image: The applied metadata.
+        client: The user's connection identity.
     """
 
     __slots__ = ("_access", "_client", "image")
@@ -76,45 +77,45 @@ class UserAccess:
 
     @property
     def principal(self) -> str:
-        """The user, as "User:ann"."""
+        """The user's principal, such as "User:ann"."""
         return self._client.principal
 
     def check(self, operation: Operation, resource: Resource, name: str = CLUSTER_NAME) -> None:
-        """Raise PermissionDenied if the user may not do that."""
+        """Raise PermissionDenied if the user may not perform the operation on the resource."""
         self._access.check(self._client, operation, resource, name)
 
     def refusal(self, operation: Operation, resource: Resource, name: str) -> PermissionDenied | None:
-        """The error for a user who asks for this by its name; None: it is permitted."""
+        """Return the error if the operation is denied, or None if it is allowed. A denial is audited."""
         return self._access.refusal(self._client, operation, resource, name)
 
     def allows(self, operation: Operation, resource: Resource, name: str = CLUSTER_NAME) -> bool:
-        """Whether the user may do that."""
+        """Return True if the user may perform the operation on the resource."""
         return self._access.allows(self._client, operation, resource, name)
 
     def check_somewhere(self, operation: Operation, resource: Resource) -> None:
-        """Raise PermissionDenied if there is no name for which the user may do that."""
+        """Raise PermissionDenied unless the user may perform the operation on some resource of this type."""
         if not self._access.allows_somewhere(self._client, operation, resource):
             raise self._access.denial(self._client, operation, resource, ANY_NAME)
 
     def sees_topic(self, name: str) -> bool:
-        """Whether the user may know that a topic exists."""
+        """Return True if the user may know that this topic exists."""
         return self.allows(DESCRIBE, Resource.TOPIC, name)
 
     def sees_topic_id(self, topic_id: bytes) -> bool:
-        """The same for a topic's id."""
+        """Return True if a topic with this id exists and the user may know that."""
         topic = self.image.topic_by_id(topic_id)
         return topic is not None and self.sees_topic(topic.name)
 
     def check_topic_id(self, operation: Operation, topic_id: bytes) -> None:
-        """Raise PermissionDenied if the user may not do that to a topic.
+        """Raise PermissionDenied if the user may not perform the operation on the topic with this id.
 
         Raises:
-            UnknownReplica: this broker does not know the topic, and cannot tell.
+            UnknownReplica: This broker does not know the topic, so it cannot decide.
         """
         self.check(operation, Resource.TOPIC, self._name_of(topic_id))
 
     def decide_topic_id(self, operation: Operation, topic_id: bytes) -> None:
-        """The same, but the audit log does not hear of it (:meth:`AccessControl.decide`)."""
+        """Check like :meth:`check_topic_id`, but without auditing a denial (:meth:`AccessControl.decide`)."""
         name = self._name_of(topic_id)
         refusal = self._access.decide(self._client, operation, Resource.TOPIC, name)
         if refusal is not None:
@@ -134,21 +135,21 @@ def _unknown(topic_id: bytes) -> UnknownReplica:
 # -- what a request needs ------------------------------------------------------------------------------------
 
 Need: TypeAlias = Callable[[UserAccess, Any], None]
-"""Raises PermissionDenied if the user may not send this request."""
+"""A check that raises PermissionDenied if the user may not send a request."""
 
 
 def topic(operation: Operation) -> Need:
-    """For the topic that the request names."""
+    """Require the permission on the topic that the request names."""
     return lambda user, request: user.check(operation, Resource.TOPIC, request.name)
 
 
 def partition(operation: Operation) -> Need:
-    """For the topic of the request's partition."""
+    """Require the permission on the topic of the request's partition."""
     return lambda user, request: user.check_topic_id(operation, request.topic_id)
 
 
 def topics(operation: Operation, field: str) -> Need:
-    """For the topics of all partitions in a field. Topics that are deleted need no permission."""
+    """Require the permission on the topics of all partitions in a request field, except deleted topics."""
 
     def check(user: UserAccess, request: Any) -> None:
         for topic_id in _topic_ids(getattr(request, field)):
@@ -160,17 +161,17 @@ def topics(operation: Operation, field: str) -> Need:
 
 
 def group(operation: Operation) -> Need:
-    """For the request's group."""
+    """Require the permission on the request's group."""
     return lambda user, request: user.check(operation, Resource.GROUP, request.group_id)
 
 
 def transaction(operation: Operation) -> Need:
-    """For the request's transactional id."""
+    """Require the permission on the request's transactional id."""
     return lambda user, request: user.check(operation, Resource.TRANSACTIONAL_ID, request.transactional_id)
 
 
 def named(operation: Operation, resource: Resource, field: str) -> Need:
-    """For everything that the request names in a field."""
+    """Require the permission on every resource that is named in a request field."""
 
     def check(user: UserAccess, request: Any) -> None:
         for name in getattr(request, field) or ():
@@ -180,12 +181,12 @@ def named(operation: Operation, resource: Resource, field: str) -> Need:
 
 
 def cluster(operation: Operation) -> Need:
-    """For the cluster as a whole."""
+    """Require the permission on the cluster."""
     return lambda user, request: user.check(operation, Resource.CLUSTER)
 
 
 def cluster_or(operation: Operation, other: Need) -> Need:
-    """For the cluster as a whole, or what ``other`` needs."""
+    """Require either the permission on the cluster, or whatever ``other`` requires."""
 
     def check(user: UserAccess, request: Any) -> None:
         if not user.allows(operation, Resource.CLUSTER):
@@ -195,12 +196,12 @@ def cluster_or(operation: Operation, other: Need) -> Need:
 
 
 def anywhere(operation: Operation, resource: Resource) -> Need:
-    """For any name at all."""
+    """Require the permission on at least one resource of this type."""
     return lambda user, request: user.check_somewhere(operation, resource)
 
 
 def only_if(condition: Callable[[Any], bool], need: Need) -> Need:
-    """``need``, for some requests."""
+    """Apply the check ``need`` only to requests for which ``condition`` is true."""
 
     def check(user: UserAccess, request: Any) -> None:
         if condition(request):
@@ -210,7 +211,7 @@ def only_if(condition: Callable[[Any], bool], need: Need) -> Need:
 
 
 def _topic_ids(partitions: Iterable[Any] | None) -> Iterable[bytes]:
-    """The ids in a list of (topic id, partition), or of structs that begin with them."""
+    """Return the distinct topic ids in a list of (topic id, partition) pairs or structs."""
     return dict.fromkeys(each[0] if isinstance(each, tuple) else each.topic_id for each in partitions or ())
 
 
@@ -221,7 +222,11 @@ def _subscribed_topics(user: UserAccess, request: rpc.GroupHeartbeatRequest) -> 
 
 
 def _coordinator_topics(user: UserAccess, request: rpc.MetadataRequest) -> None:
-    """Clients find coordinators by asking for an internal topic, and the first one who asks creates it."""
+    """Check that the user may trigger the creation of the internal topics that it asks for.
+
+    Clients find coordinators by requesting an internal topic's metadata, and the first request creates the
+    topic.
+    """
     for name in request.topics or ():
         if name in COORDINATOR_TOPICS and name not in user.image.topics:
             kind = Resource.GROUP if name == GROUPS_TOPIC else Resource.TRANSACTIONAL_ID
@@ -231,8 +236,11 @@ def _coordinator_topics(user: UserAccess, request: rpc.MetadataRequest) -> None:
 def _offsets_of_partitions(
     user: UserAccess, request: rpc.OffsetCommitRequest | rpc.StageOffsetsRequest
 ) -> None:
-    """A group keeps its offsets for days, so who is no member commits none for partitions that it has made
-    up. Members commit only for their own ones."""
+    """Reject offsets for partitions that do not exist, if the sender is not a member of the group.
+
+    A group keeps its offsets for days, so made-up partitions would waste space. Members need no such check,
+    because they can only commit for their own partitions.
+    """
     if request.member_id != rpc.NO_MEMBER:
         return
     for each in request.offsets:
@@ -246,7 +254,7 @@ def _offsets_of_partitions(
 
 
 def _own_password_or(other: Need) -> Need:
-    """Nothing for users who exist and give themselves another password. Everything else needs ``other``."""
+    """Let existing users change their own password. Require ``other`` for any other change."""
 
     def check(user: UserAccess, request: security.AlterUserRequest) -> None:
         is_own = user.principal == User(request.name, {}).principal and request.exists is True
@@ -275,14 +283,16 @@ def _producer_of_tasks(request: queues.SettleTasksRequest) -> ProducerClaim | No
 
 
 def _resolve_patterns(user: UserAccess, request: rpc.GroupHeartbeatRequest) -> rpc.GroupHeartbeatRequest:
-    """Let patterns stand for the topics that the user may read."""
+    """Restrict the request's topic patterns to the topics that the user may read."""
     is_readable = partial(user.allows, READ, Resource.TOPIC)
     return replace(request, topics=restrict(request.topics, user.image.topics, is_readable))
 
 
 def _begin_next(user: UserAccess, request: txn.EndTransactionRequest) -> txn.EndTransactionRequest:
-    """Begin the next transaction together with this end only if the user may still write to all of it.
-    Otherwise the producer enlists what it needs, and hears what it may not."""
+    """Begin the next transaction with this commit only if the user may still use all its participants.
+
+    Otherwise the producer enlists what it needs separately, and gets an error for what is denied.
+    """
     if not request.again:
         return request
     may_go_on = all(
@@ -344,7 +354,7 @@ def _shown_status(
         if user.sees_topic(row.topic) or (shows_all and (topic is None or topic.internal)):
             replicas.append(row)
         elif topic is not None and topic.internal:
-            replicas.append(_without_positions(row))  # whether coordinators work concerns everybody
+            replicas.append(_without_positions(row))  # all users may see if coordinators are healthy
     settings = response.settings if user.allows(Operation.DESCRIBE_CONFIGS, Resource.CLUSTER) else None
     if shows_all:
         return replace(response, replicas=replicas, settings=settings)
@@ -355,7 +365,7 @@ def _shown_status(
 
 
 def _without_positions(row: rpc.ReplicaRow) -> rpc.ReplicaRow:
-    """The row without what says how much there is in the log."""
+    """Return the row without the fields that reveal how much data the log holds."""
     return replace(
         row,
         start_offset=0,
@@ -440,7 +450,9 @@ def _shown_queues(
 def _shown_schedules(
     user: UserAccess, request: schedules.DescribeSchedulesRequest, response: schedules.SchedulesResponse
 ) -> schedules.SchedulesResponse:
-    """Values and headers are those of records."""
+    """Hide the schedules' values and headers unless the user may read the topic, since they are record
+    data.
+    """
     topic = user.image.topic_by_id(request.topic_id)
     if topic is not None and user.allows(READ, Resource.TOPIC, topic.name):
         return response
@@ -454,26 +466,26 @@ def _shown_schedules(
 
 @dataclass(frozen=True, slots=True)
 class PerPartition:
-    """Each partition needs a permission for its topic. The others of the request are served."""
+    """A rule that checks each partition's topic separately, and still serves the permitted partitions."""
 
     operation: Operation
 
 
 @dataclass(frozen=True, slots=True)
 class ForBrokers:
-    """No user may send it, but only processes of these roles that know the cluster's secret."""
+    """A rule that denies a request to all users. Only trusted processes with these roles may send it."""
 
     roles: tuple[str, ...] = ("broker",)
 
 
 class Needs:
-    """The whole request needs all of these.
+    """A rule that rejects the whole request unless all of its checks pass.
 
     Args:
-        needs: raise PermissionDenied.
-        change: returns the request as it is served.
-        show: returns the answer without what the user may not see.
-        claim: returns what the request says of a transaction, which has to be true.
+        needs: The checks, each of which may raise PermissionDenied.
+        change: Returns the modified request that is actually served.
+        show: Returns the response without the parts that the user may not see.
+        claim: Returns what the request claims about its transaction, which must then be verified.
     """
 
     __slots__ = ("_change", "_needs", "_show", "claim")
@@ -491,25 +503,25 @@ class Needs:
         self._show = show
 
     def admit(self, user: UserAccess, request: Any, reply: Reply) -> tuple[Any, Reply]:
-        """Return the request to serve, and where its answer goes.
+        """Check a request, and return the request to serve and the reply to send its response to.
 
         Raises:
-            PermissionDenied: the request is refused.
-            UnknownReplica: this broker does not know the topic.
+            PermissionDenied: The request is denied.
+            UnknownReplica: This broker does not know the topic.
         """
         for check in self._needs:
             check(user, request)
         if hasattr(request, "partition"):
             topic = user.image.topic_by_id(request.topic_id)
             if topic is None or not (topic.internal or user.sees_topic(topic.name)):
-                raise _unknown(request.topic_id)  # the handler's error would name the topic
+                raise _unknown(request.topic_id)  # the handler's error would reveal the topic's name
         if self._show is not None:
             reply = _FilteredReply(reply, user, request, self._show)
         return request if self._change is None else self._change(user, request), reply
 
 
 class _FilteredReply:
-    """A reply whose answer leaves out what the user may not see."""
+    """A reply that removes from the response whatever the user may not see."""
 
     __slots__ = ("_reply", "_request", "_show", "_user")
 
@@ -615,7 +627,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
     security.AlterUserRequest: Needs(_own_password_or(cluster(ALTER))),
     security.AlterAclsRequest: Needs(cluster(ALTER)),
     security.AlterQuotaRequest: Needs(cluster(ALTER_CONFIGS)),
-    # of brokers and the controller
+    # requests from brokers and the controller
     rpc.JoinRequest: ForBrokers(("broker", "client", "controller")),
     rpc.MetadataCommandRequest: ForBrokers(("broker", "controller")),
     admin.ImageRequest: ForBrokers(("controller",)),
@@ -632,11 +644,11 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | ForBrokers]] = 
     txn.WriteMarkersRequest: ForBrokers(),
     txn.OutcomesRequest: ForBrokers(),
     txn.FindNumberRequest: ForBrokers(),
-    # one-way
+    # one-way messages
     rpc.Addresses: ForBrokers(),
     rpc.RaftMessages: ForBrokers(),
     rpc.BrokerHeartbeat: ForBrokers(),
 }
-"""Request or one-way message -> who may send it."""
+"""The permission rule for each type of request or one-way message."""
 ROLES: Final = {kind: rule.roles for kind, rule in PERMISSIONS.items() if isinstance(rule, ForBrokers)}
-"""The roles of ``ForBrokers``."""
+"""The roles that may send each request that has a ``ForBrokers`` rule."""

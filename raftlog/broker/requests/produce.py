@@ -1,9 +1,9 @@
 """Splits produce requests into batches, and answers them.
 
-A request has batches for many partitions, and each batch is settled when its own partition commits or refuses
-it. A slow partition, or one without a quorum, must not delay the answers for the others. So the answer may be
-sent in parts, one for each turn of the event loop in which batches were settled. Usually there is one part,
-because the batches of a request are replicated and synced together.
+A request has batches for many partitions, and each batch is resolved when its own partition commits or
+rejects it. A slow partition, or one without a quorum, must not delay the results for the others. The response
+may therefore be sent in parts, one for each event loop iteration in which batches were resolved. Usually
+there is one part, because the batches of a request are replicated and synced together.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def split_batches(request: ProduceRequest, payload: memoryview) -> list[memoryvi
     """Split the payload into its batches, one for each partition.
 
     Raises:
-        ProtocolError: the lengths do not match the number of partitions or the size of the payload.
+        ProtocolError: The lengths do not match the number of partitions or the size of the payload.
     """
     lengths = request.lengths
     if len(lengths) + 1 != len(request.partitions) or any(length < 0 for length in lengths):
@@ -50,12 +50,12 @@ def answer_batch(reply: Reply, produced: Produced | None, error: RaftlogError | 
 
 
 class BatchAnswer:
-    """Answers a request that has several batches.
+    """Collects the results of a produce request that has several batches, and sends the response.
 
     Args:
-        reply: to answer with.
-        sizes: bytes of each batch.
-        scheduler: calls :meth:`send` at the end of a turn in which batches were settled.
+        reply: Receives the response.
+        sizes: The size of each batch in bytes.
+        scheduler: Calls :meth:`send` at the end of each event loop iteration in which batches were resolved.
     """
 
     __slots__ = ("_reply", "_scheduler", "_settled", "_sizes", "_unanswered")
@@ -65,12 +65,12 @@ class BatchAnswer:
         self._sizes = sizes
         self._scheduler = scheduler
         self._unanswered = dict.fromkeys(range(len(sizes)))
-        """Numbers of the batches that are not answered yet, in order."""
+        """The indexes of the batches whose results have not been sent yet, in order."""
         self._settled: dict[int, Produced] = {}
-        """Results of batches that are settled and not answered yet."""
+        """The results that are known but have not been sent yet, by batch index."""
 
     def settle(self, number: int, produced: Any, error: RaftlogError | None) -> None:
-        """Take the result or the error of a batch. When all batches are settled, answer at once."""
+        """Record the result or error of one batch. Respond at once if it was the last one outstanding."""
         reply, settled = self._reply, self._settled
         if reply.is_done:
             return  # the whole request was answered with an internal error
@@ -83,7 +83,7 @@ class BatchAnswer:
             reply.ok(ProduceResponse([settled[each] for each in self._unanswered]))
 
     def send(self) -> None:
-        """Answer the batches that are settled and not answered yet."""
+        """Send a partial response with the results that are known but have not been sent yet."""
         settled = self._settled
         if not settled or self._reply.is_done:
             return

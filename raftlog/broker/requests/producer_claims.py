@@ -1,11 +1,13 @@
-"""Finds out whether a user is the producer that it names.
+"""Verifies that a user really is the producer that its request names.
 
-Offsets and ends of tasks in a transaction name a producer's id and epoch, and their log remembers both: it
-refuses older epochs from then on. Every reader sees such ids in batches, and can guess the next ones. So
-before a user's request is served, the coordinator has to confirm that this transaction is open, that the
-group or the partitions take part in it, and that it belongs to a transactional id which the user may write.
+Requests that commit offsets or finish tasks in a transaction name a producer id and epoch. The log that
+handles them remembers both, and rejects older epochs from then on. Any reader can see producer ids in batches
+and guess the next ones, and could thus fence other producers. Before a user's request is served, the
+coordinator must therefore confirm that the transaction is open, that the group or partitions are enlisted in
+it, and that it belongs to a transactional id that the user may write to.
 
-Requests of older releases do not name that id. Then all coordinators are asked whose the producer is.
+Requests from older releases do not name the transactional id. In that case all coordinators are asked which
+one the producer belongs to.
 """
 
 from __future__ import annotations
@@ -25,45 +27,47 @@ _REMEMBERED_MAX: Final = 10_000
 
 
 class ProducerClaim(NamedTuple):
-    """What a request says of its transaction."""
+    """What a request claims about its transaction, which the coordinator must confirm."""
 
     transactional_id: str
-    """Empty: it does not say."""
+    """The transactional id, or an empty string if the request does not name one."""
     identity: Identity
     partitions: Sequence[Target] = ()
     groups: Sequence[str] = ()
 
 
 class ProducerClaims:
-    """Checks claims for one broker.
+    """Verifies, for one broker, the producer ids and transactions that users name in their requests.
 
     Args:
-        access: decides what users may do.
-        enlistments: asks coordinators.
+        access: Decides what users may do.
+        enlistments: Queries the transaction coordinators.
     """
 
     def __init__(self, access: AccessControl, enlistments: TransactionEnlistments) -> None:
         self._access = access
         self._enlistments = enlistments
         self._owners: dict[int, str] = {}
-        """Producer id -> its transactional id, which never changes."""
+        """A cache of the transactional id of each producer id. That mapping never changes."""
 
     async def confirm(self, client: Client, claim: ProducerClaim) -> None:
-        """Return if the claim is true.
+        """Raise unless the claimed transaction is open and the user may write to it.
 
         Raises:
-            PermissionDenied: the user may not write in this producer's transactions.
+            PermissionDenied: The user may not write in this producer's transactions.
             ProducerFenced, TransactionTimedOut, TransactionAborted, InvalidTransaction,
-                UnknownTransactionalId: there is no such transaction.
-            Busy: the coordinator does not answer.
+                UnknownTransactionalId: There is no such transaction.
+            Busy: The coordinator does not respond.
         """
         name = claim.transactional_id or await self._find_own(client, claim.identity.producer_id)
         self._access.check(client, Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
-        enlisted = KafkaTransaction(name, is_classic=True)  # the producer has enlisted all of it itself
+        enlisted = KafkaTransaction(name, is_classic=True)  # only check: the producer has enlisted them
         await self._enlistments.find_number(enlisted, claim.identity, claim.partitions, claim.groups)
 
     async def _find_own(self, client: Client, producer_id: int) -> str:
-        """The transactional id of one of the user's producers. That of somebody else's stays secret."""
+        """Return the producer's transactional id if the user may write to it, or raise without
+        revealing it.
+        """
         need = Operation.WRITE, Resource.TRANSACTIONAL_ID
         if self._access.allows_somewhere(client, *need):
             name = self._owners.get(producer_id) or await self._find_owner(producer_id)
@@ -74,7 +78,7 @@ class ProducerClaims:
     async def _find_owner(self, producer_id: int) -> str:
         try:
             owner = await self._enlistments.find_owner(producer_id)
-        except RaftlogError as error:  # it may name the leader of another partition
+        except RaftlogError as error:  # wrap it, because it may name the leader of another partition
             raise Busy(f"nobody can say now whose producer {producer_id} is: {error}") from error
         if owner is None:
             return ""

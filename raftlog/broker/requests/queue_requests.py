@@ -1,4 +1,4 @@
-"""Handles the requests of workers that take tasks, and of those who look after queues."""
+"""Handles the requests of workers that take tasks, and of operators who inspect and manage queues."""
 
 from __future__ import annotations
 
@@ -76,19 +76,22 @@ from raftlog.state.transactions import Identity
 
 _WORKER_CHARS_MAX: Final = 100
 _DELAY_MS_MAX: Final = 10 * 365 * 86_400_000
-"""Longer pauses and limits end here, after ten years."""
+"""The cap on retry delays and time limits, which is ten years."""
 _RESULTS_S: Final = 1.0
-"""So long a question about a finished task waits for its result to be written. Until then it is running."""
+"""How long a status query for a finished task waits for the task's result to be written.
+
+Until the result is written, the task is reported as running.
+"""
 
 
 class QueueRequests:
-    """The handlers of these requests.
+    """Handlers for the requests about task queues.
 
     Args:
-        broker: the broker that answers.
+        broker: The broker that serves the requests.
 
     Attributes:
-        handlers: type of the request -> its handler.
+        handlers: The handler for each request type.
     """
 
     def __init__(self, broker: Broker) -> None:
@@ -104,7 +107,9 @@ class QueueRequests:
         }
 
     def _check(self, topic_id: bytes, group: str, worker: str = NO_WORKER) -> None:
-        """Raise if there can be no such queue, or not yet."""
+        """Raise if the topic, group or worker id is invalid, or the feature level does not support queues
+        yet.
+        """
         upgrade = needs_upgrade(DeleteQueue(group), self._broker.feature_level)
         if upgrade is not None:
             raise upgrade
@@ -161,7 +166,7 @@ class QueueRequests:
         queue.take(request, reply, bytes_max, lost, self._rights(reply))
 
     def _may_be_truncated(self, topic_id: bytes, partition: int, tasks: Runs, term: int) -> bool:
-        """Whether the log may have other records now where these tasks were."""
+        """Return True if the log may now have different records at the offsets of these tasks."""
         replica = self._broker.queues.led(topic_id).get(partition)
         if replica is None or not tasks:
             return False
@@ -289,10 +294,12 @@ class QueueRequests:
         lost: Runs,
         answered: Done,
     ) -> None:
-        """Settle all but the lost tasks, which are refused.
+        """Settle the tasks, except for the ``lost`` ones, which are rejected.
 
-        While a cut is made, finished tasks wait, unless a transaction finishes them. Otherwise the cut could
-        have a task as finished, and not its result, which was written before."""
+        While an archive cut (cluster snapshot) is being taken, settling waits, unless a transaction finishes
+        the tasks. Otherwise the cut could show a task as finished but lack its result, which was written
+        earlier.
+        """
         if request.producer is None and self._broker.cut_part.is_held:
             self._broker.spawn(self._settle_after_hold(replica, request, row, lost, answered))
             return
@@ -365,7 +372,7 @@ class QueueRequests:
         asked: dict[int, list[int]] = {}
         for partition, offset in request.tasks:
             asked.setdefault(partition, []).append(offset)
-        if asked:  # thousands may ask for theirs: look at nothing else
+        if asked:  # thousands of clients may poll their tasks, so skip all other partitions
             found = [each for each in found if each[0].log.spec.partition in asked]
         confirmed = await asyncio.gather(
             *map(self._catch_up, dict.fromkeys(replica for replica, _ in found)), return_exceptions=True
@@ -377,11 +384,11 @@ class QueueRequests:
         for replica, group in found:
             queue = replica.machine.queues.by_group.get(group)
             if replica.staged is None or queue is None:
-                continue  # another broker answers for it
+                continue  # another broker now reports this queue
             with suppress(NotLeader):
                 deliveries = self._broker.queues.deliveries(replica, group)
                 if deliveries is None:
-                    continue  # it is being deleted
+                    continue  # the queue is being deleted
                 await deliveries.look_at_end()
                 oldest_ms = -1 if request.tasks else await _age_of_oldest(replica, queue)
                 rows.append(self._row(replica, group, queue, oldest_ms))
@@ -392,7 +399,8 @@ class QueueRequests:
         broker = self._broker
 
         async def count(topic: Topic, replica: PartitionReplica) -> DeadLettersRow | None:
-            if replica.machine.queues.finishing:  # who has retried letters expects them to be gone
+            # Catch up first: a client that has just retried dead letters expects them to be gone.
+            if replica.machine.queues.finishing:
                 with suppress(RaftlogError):
                     await self._catch_up(replica)
             found, spec = await broker.dead_letters.count(broker.image, topic, replica), replica.log.spec
@@ -408,7 +416,9 @@ class QueueRequests:
         return [row for row in await asyncio.gather(*(count(*each) for each in led)) if row is not None]
 
     async def _catch_up(self, replica: PartitionReplica) -> None:
-        """Learn what was committed before now."""
+        """Wait until the replica's state includes everything committed so far, including transaction
+        outcomes.
+        """
         await replica.confirm_leadership()
         if replica.machine.queues.finishing:
             await self._broker.outcomes.catch_up_queues(replica)
@@ -436,7 +446,7 @@ class QueueRequests:
             running,
             delayed,
             len(queue.returned),
-            oldest_ms if waiting + running + delayed else -1,  # markers of transactions are no tasks
+            oldest_ms if waiting + running + delayed else -1,  # transaction markers are not tasks
             workers,
             queue.keeps,
             known is not None and known.is_full,
@@ -447,7 +457,7 @@ class QueueRequests:
     async def _task_rows(
         self, replica: PartitionReplica, queue: Deliveries, offsets: Sequence[int]
     ) -> list[TaskRow]:
-        """Whoever hears that a task is finished expects its result in the topic."""
+        """Describe tasks, and report a finished task as running until its result is in the results topic."""
         unwritten: set[int] = set()
         if offsets and replica.machine.queues.outbox.results:
             replica.check_leading()
@@ -500,8 +510,11 @@ class QueueRequests:
             self._broker.queues.forget(replica, group, Busy(f"queue {group!r} begins anew"))
 
     def _refuse_in_use(self, replica: PartitionReplica, group: str, action: str) -> RaftlogError | None:
-        """A worker that waits would create a deleted queue again at once, with all tasks that were ever
-        finished."""
+        """Return an error if workers are using a queue that is to be moved or deleted.
+
+        For a deletion, even idle workers count. They would recreate the queue at once, and all finished tasks
+        would run again.
+        """
         known = replica.queues.get(group)
         names = self._broker.queues.queue(replica.log.spec.topic_id, group).workers
         using = set(names if action == DELETE else ()) | set(known.leases if known is not None else ())
@@ -516,7 +529,7 @@ class QueueRequests:
 
 
 def _check_once(rows: Sequence[HeldTasks | SettledTasks]) -> None:
-    """Each row may cost as much as its queue has gaps."""
+    """Reject duplicate partitions, because each row can take time proportional to the gaps in its queue."""
     if len(rows) > 1 and len({row.partition for row in rows}) < len(rows):
         raise ConfigError("a worker names a partition twice")
 
@@ -547,7 +560,7 @@ def _joined(lost: Runs, refused: Any) -> tuple[int, ...]:
 
 
 async def _truncated(replica: PartitionReplica, tasks: Runs, term: int) -> Runs:
-    """Those of the tasks whose records are gone: others may have their offsets."""
+    """Return the tasks whose records were lost, and whose offsets may now belong to other records."""
     spec = replica.log.spec
     try:
         await truncation_check.check(replica, FetchPartition(spec.topic_id, spec.partition, tasks.end, term))
@@ -559,12 +572,12 @@ async def _truncated(replica: PartitionReplica, tasks: Runs, term: int) -> Runs:
 
 
 async def _age_of_oldest(replica: PartitionReplica, queue: QueueState) -> int:
-    """Milliseconds since the oldest task that is not finished was written; -1: there is none."""
+    """Return the milliseconds since the oldest unfinished task was written, or -1 if there is none."""
     end = replica.machine.last_stable_offset
     first = next((start for start, _ in queue.done.missing(queue.start, end)), None)
     if first is None:
         return -1
-    with suppress(RaftlogError):  # it cannot be read now
+    with suppress(RaftlogError):  # the record may be unreadable right now
         frames = await replica.read(first, 1)
         if frames:
             written_ms: int = FrameHeader(frames[0]).leader_time_ms

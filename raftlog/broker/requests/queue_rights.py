@@ -1,9 +1,11 @@
-"""What a user's queues may cost others. Whoever may read a topic and a group may have a queue, but:
+"""Limits what one user's queues can cost other users.
 
-- Retention spares its tasks only if somebody has asked for that who may put tasks there, or who may change
-  the retention itself.
-- The last queues that a partition has room for are kept for users who have few.
-- Other workers abort the transaction of a lost one only if its user could have done so itself.
+Any user who may read a topic and a group may have a queue, with these restrictions:
+
+- Retention keeps a queue's unfinished tasks only if a user who may write to the topic, or change its
+  retention, has asked for that.
+- The last free queue slots of a partition are reserved for users who have few queues.
+- The transaction of a lost worker is aborted only if that worker's user could have aborted it too.
 """
 
 from __future__ import annotations
@@ -18,11 +20,11 @@ from raftlog.state.queues import QUEUES_MAX
 
 
 class QueueRights:
-    """The rights of one client, as they are when somebody asks.
+    """The queue-related permissions of one client, evaluated anew on each call.
 
     Args:
-        access: decides.
-        client: None: a broker, which may do everything.
+        access: Makes the authorization decisions.
+        client: The client, or None for a broker, which may do everything.
     """
 
     __slots__ = ("_access", "_client")
@@ -33,19 +35,19 @@ class QueueRights:
 
     @property
     def principal(self) -> str:
-        """The user; empty if the client knows the cluster's secret."""
+        """The user's principal, or an empty string if the client knows the cluster secret."""
         return "" if self._client is None else self._client.principal
 
     def _allows(self, operation: Operation, resource: Resource, name: str) -> bool:
         return self._client is None or self._access.allows(self._client, operation, resource, name)
 
     def may_keep(self, topic: str) -> bool:
-        """Whether retention is to spare the tasks of a queue if this client asks for that."""
+        """Return True if this client may ask retention to keep a queue's unfinished tasks."""
         enough = Operation.WRITE, Operation.ALTER_CONFIGS
         return any(self._allows(operation, Resource.TOPIC, topic) for operation in enough)
 
     def may_abort(self, transactional_id: str) -> bool:
-        """Whether the client may abort the transactions of this id."""
+        """Return True if the client may abort the transactions of this transactional id."""
         return self._allows(Operation.WRITE, Resource.TRANSACTIONAL_ID, transactional_id)
 
     def check_write(self, topic: str) -> None:
@@ -54,8 +56,10 @@ class QueueRights:
             self._access.check(self._client, Operation.WRITE, Resource.TOPIC, topic)
 
     def check_room(self, replica: PartitionReplica) -> None:
-        """Raise ConfigError if the partition has no further queue for this client. Its own ones are those
-        whose groups it may read."""
+        """Raise ConfigError if this client may not create another queue in the partition.
+
+        A queue counts as the client's own if the client may read its group.
+        """
         groups = replica.check_leading().queues.by_group
         if self._client is None or self._access.is_free(self._client):
             return

@@ -1,8 +1,8 @@
-"""What a reader of committed records gets of a partition: records below the last stable offset, where the
-first open transaction begins, and a list of the aborted transactions among them.
+"""Selects what a ``read_committed`` consumer gets from a partition.
 
-The frames are the same that every reader gets. They include markers, and the aborted records, which the
-consumer has to skip.
+Such a consumer gets the records below the last stable offset, where the first open transaction begins, and a
+list of the aborted transactions among them. The bytes are the same as for any other consumer. They include
+markers and aborted records, which the consumer must skip.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from raftlog.storage.volumes.replica_volumes import VolumeFrames
 
 _KIND_AT: Final = 12
 _BATCH: Final = struct.Struct(">q 15x i")
-"""Base offset and last offset delta, from the beginning of a batch."""
+"""Reads the base offset and the last offset delta from the start of a batch."""
 
 
 def readable_end(replica: PartitionReplica, isolation: int) -> int:
-    """The offset after the last record that a reader may get."""
+    """Return the offset after the last record that a reader with this isolation level may get."""
     machine = replica.machine
     return machine.last_stable_offset if isolation == READ_COMMITTED else machine.next_offset
 
@@ -29,14 +29,14 @@ def readable_end(replica: PartitionReplica, isolation: int) -> int:
 def committed_only(
     replica: PartitionReplica, offset: int, found: list[Buffer]
 ) -> tuple[list[Buffer], list[tuple[int, int, int]]]:
-    """Select what a reader of committed records gets of frames that were read from ``offset`` on.
+    """Trim the log entries that were read from ``offset`` to what a ``read_committed`` consumer may get.
 
     Returns:
-        (the frames below the last stable offset, the aborted transactions in them: see
-        ``FetchedPartition.aborted``)
+        The entries below the last stable offset, and the aborted transactions among them (see
+        ``FetchedPartition.aborted``).
     """
     if isinstance(found, VolumeFrames):
-        return found, []  # aborted records are not in volumes, and all others there have ended
+        return found, []  # volume files hold no aborted records or open transactions
     machine = replica.machine
     stable = machine.last_stable_offset
     if stable == machine.next_offset and not machine.aborted:
@@ -46,13 +46,13 @@ def committed_only(
 
 
 def cut(buffers: list[Buffer], end: int) -> tuple[list[Buffer], int]:
-    """Cut contiguous frames before the first batch that begins at ``end`` or above.
+    """Truncate contiguous log entries before the first batch that begins at or above offset ``end``.
 
     Args:
-        buffers: each has whole frames.
+        buffers: The encoded entries. No entry is split between two buffers.
 
     Returns:
-        (the frames, the offset after their last record or -1 if they have no record)
+        The remaining entries, and the offset after their last record, or -1 if they contain no record.
     """
     behind = -1
     for number, buffer in enumerate(buffers):

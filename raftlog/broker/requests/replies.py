@@ -20,20 +20,23 @@ def answer(reply: Reply, result: Any, error: RaftlogError | None) -> None:
 
 
 async def answer_with(reply: Reply, work: Callable[[], Coroutine[Any, Any, Struct]]) -> None:
-    """Answer with what ``work`` returns, or with its error. ``work`` is called here and not by the caller,
-    because a task that is cancelled before it starts would leave a coroutine that is never awaited."""
+    """Respond with the result of ``work``, or with the error that it raises.
+
+    ``work`` is called here rather than by the caller, because a task that is cancelled before it starts would
+    otherwise leave a coroutine that is never awaited.
+    """
     with failing(reply):
         reply.ok(await work())
 
 
 @contextmanager
 def failing(reply: Reply) -> Iterator[None]:
-    """Answer with the error that a task raises in this block."""
+    """Fail the request with any error that is raised inside this block."""
     try:
         yield
     except RaftlogError as error:
         reply.fail(error)
-    except Exception as bug:  # any bug: answered, and raised again
-        # the client must not wait until its timeout; the task's end logs the exception
+    except Exception as bug:  # report any bug to the client, then re-raise
+        # Do not leave the client waiting for its timeout. The exception is logged when the task ends.
         reply.fail(RaftlogError(f"internal error of the broker: {bug!r}"))
         raise

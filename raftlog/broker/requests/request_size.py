@@ -1,4 +1,4 @@
-"""Limits how many things a user names in one request: a broker serves all of them before it serves others."""
+"""Limits the number of items in a user's request, because other clients wait while a broker handles it."""
 
 from __future__ import annotations
 

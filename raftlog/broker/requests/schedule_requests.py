@@ -24,14 +24,14 @@ from raftlog.state.schedules import DeleteSchedule, SetSchedule
 
 
 class ScheduleRequests:
-    """The handlers of these requests.
+    """Handlers for the requests about schedules (repeating tasks).
 
     Args:
-        find: returns this broker's replica of a partition.
-        scheduler_of: returns the scheduler of a replica that leads.
+        find: Returns this broker's replica of a partition.
+        scheduler_of: Returns the scheduler of a leading replica.
 
     Attributes:
-        handlers: type of the request -> its handler.
+        handlers: The handler for each request type.
     """
 
     def __init__(
@@ -84,14 +84,14 @@ class ScheduleRequests:
         scheduler, rows = self._scheduler_of(replica), []
         for _, state in sorted(replica.machine.schedules.by_name.items()):
             rows.append(scheduler.describe(state))
-            await asyncio.sleep(0)  # a cron line that is rarely due takes milliseconds
+            await asyncio.sleep(0)  # yield, because evaluating a rarely due cron line takes milliseconds
         return SchedulesResponse(rows)
 
 
 def _answering(
     replica: PartitionReplica, reply: Reply, response: Callable[[], Struct]
 ) -> Callable[[Any, RaftlogError | None], None]:
-    """Answers when a change is as safe as the topic's records are."""
+    """Return a callback that responds once a change is as durable as the topic's records are."""
 
     def done(_: Any, error: RaftlogError | None) -> None:
         answer(reply, response(), error)

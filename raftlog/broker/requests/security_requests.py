@@ -1,4 +1,4 @@
-"""Handles requests about who may do what: settings, users, ACLs and quotas."""
+"""Handles requests about security settings, users, ACLs and quotas."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ from raftlog.state.metadata_commands import ChangeAcls, Command, DropUser, PutUs
 
 Change: TypeAlias = AlterSecurityRequest | AlterUserRequest | AlterAclsRequest | AlterQuotaRequest
 NAMED_MAX: Final = 20
-"""How many ACLs or settings a line of the audit log names."""
+"""The maximum number of ACLs or settings that one line of the audit log lists."""
 COMPARISONS_MAX: Final = 1_000_000
-"""How many comparisons of ACLs with filters one request may take: about a second."""
+"""The maximum number of ACL-to-filter comparisons in one request, which takes about a second."""
 
 
 class SecurityHost(Protocol):
-    """What these handlers need of their broker."""
+    """The parts of the broker that the security handlers need."""
 
     @property
     def access(self) -> AccessControl: ...
@@ -50,10 +50,10 @@ class SecurityHost(Protocol):
 
 
 class SecurityRequests:
-    """Handlers for the requests of ``rpc_security``.
+    """Handlers for the requests in ``rpc_security``.
 
     Args:
-        broker: the broker that answers.
+        broker: The broker that serves the requests.
     """
 
     def __init__(self, broker: SecurityHost) -> None:
@@ -140,7 +140,7 @@ class SecurityRequests:
 
         def noted() -> Any:
             response = done()
-            # a broker asks for a Kafka client, and notes it itself
+            # A broker that forwards a Kafka client's request writes the audit entry itself.
             if request is not None and connection is not None and connection.peer.role != "broker":
                 audit.changed(connection.client, describe_change(request, response))
             return response
@@ -149,7 +149,7 @@ class SecurityRequests:
 
 
 def describe_change(request: Change, response: Any) -> str:
-    """What a request has changed, for the audit log. Passwords are not in it."""
+    """Describe what a request has changed, for the audit log. Passwords are never included."""
     if isinstance(request, AlterSecurityRequest):
         return f"the settings {_list(f'{name}={value}' for name, value in request.config.items())}"
     if isinstance(request, AlterUserRequest):
@@ -167,14 +167,14 @@ def describe_change(request: Change, response: Any) -> str:
 
 
 def _list(items: Iterable[str]) -> str:
-    """The first items, and how many others there are."""
+    """Join the first ``NAMED_MAX`` items, and say how many others there are."""
     named = list(items)
     more = [f"and {len(named) - NAMED_MAX} others"] if len(named) > NAMED_MAX else []
     return ", ".join(named[:NAMED_MAX] + more) or "none"
 
 
 def _choose(acls: Mapping[Acl, None], filters: Sequence[AclFilter]) -> Iterator[list[Acl]]:
-    """What each filter chooses."""
+    """Yield, for each filter, the list of ACLs that it matches."""
     whole = [each.only for each in filters]
     if whole.count(None) * len(acls) > COMPARISONS_MAX:
         raise ConfigError(

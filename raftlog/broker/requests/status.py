@@ -1,9 +1,10 @@
-"""What a broker says of itself, of others, and of its replicas.
+"""Builds the status rows in which a broker describes itself, the other brokers and its replicas.
 
-Some replicas were created on this broker and do not run: their data is lost or damaged, or a newer release
-wrote it. They are never opened, and messages to them are dropped. So they neither vote nor acknowledge, and
-no empty replica takes the place of one that has forgotten its promises. They are shown with the reason until
-they are repaired (``hosting/replica_repair.py``) or the metadata group replaces them.
+Some replicas exist on this broker but are out of service, because their data is lost or damaged or was
+written by a newer release. They are never opened, and messages to them are dropped. They therefore neither
+vote nor acknowledge, and no empty replica takes the place of one that has lost its votes and acknowledged
+entries. The status lists them with the reason until they are repaired (``hosting/replica_repair.py``) or the
+metadata group replaces them.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from raftlog.telemetry.visible import shown_address
 
 
 def broker_row(broker: Broker) -> BrokerRow:
-    """This broker."""
+    """Describe this broker."""
     incarnation, host, port = broker.address
     known = broker.image.brokers.get(broker.broker_id)
     state = "alive" if known is None else _state(known)
@@ -36,7 +37,7 @@ def broker_row(broker: Broker) -> BrokerRow:
 
 
 def broker_rows(broker: Broker) -> list[BrokerRow]:
-    """Every broker of the cluster, as this one sees it."""
+    """Describe every broker of the cluster, as this broker sees it."""
     rows = []
     for broker_id, known in sorted(broker.image.brokers.items()):
         if broker_id == broker.broker_id:
@@ -50,7 +51,7 @@ def broker_rows(broker: Broker) -> list[BrokerRow]:
 
 
 def shown_settings(broker: Broker) -> dict[str, Any]:
-    """This broker's settings that were set explicitly. An address may hold a password."""
+    """Return this broker's explicit settings, with any password in the archive URL hidden."""
     settings = broker.config.model_dump(exclude_unset=True, mode="json")
     if settings.get("archive"):
         settings["archive"] = shown_address(settings["archive"])
@@ -62,7 +63,7 @@ def _state(known: RegisteredBroker) -> str:
 
 
 def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
-    """A replica that runs on this broker."""
+    """Describe a replica that runs on this broker."""
     node, log = replica.node, replica.log
     start, committed, markers, clean_bytes, dirty_bytes = log.start_offset, 0, 0, 0, 0
     if isinstance(replica, PartitionReplica):
@@ -75,7 +76,8 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
             host = replica.hosts.get(member)
             if host is None:
                 continue
-            # A link that drops all packets breaks no connection: entries seem to be on their way for ever.
+            # A link that drops all packets leaves the connection open, and entries then seem to be in flight
+            # forever. A lagging follower therefore counts as up only if its broker is heard.
             is_up = broker.peers.is_up(host) and (
                 progress.match >= node.commit or broker.liveness.is_heard(host)
             )
@@ -125,23 +127,25 @@ def _follower_row(replica: Replica[Any], progress: Progress, host: int, *, is_up
 
 
 def disk_wait_s(broker: Broker) -> float:
-    """How long the oldest append has waited for the disk; 0: none is waiting."""
+    """Return how long the oldest pending append has waited for the disk, or 0 if there is none."""
     since = broker.store.oldest_pending_since
     return 0.0 if since is None else max(asyncio.get_running_loop().time() - since, 0.0)
 
 
 def is_behind(progress: Progress, commit: int) -> bool:
-    """Whether a follower lacks committed entries, apart from those that were just sent to it. While a
-    partition is written, some always are."""
+    """Return True if a follower lacks committed entries, other than those that were just sent to it.
+
+    While a partition is being written, some entries are always in flight.
+    """
     if progress.match >= commit:
         return False
     was_sent = progress.state is ProgressState.REPLICATE and progress.next > commit
-    is_stuck = progress.match == progress.seen_match  # nothing was acknowledged since a heartbeat
+    is_stuck = progress.match == progress.seen_match  # nothing was acknowledged since the last heartbeat
     return is_stuck or not was_sent
 
 
 def out_of_service_rows(broker: Broker) -> list[ReplicaRow]:
-    """The replicas in the broker's directory that do not run."""
+    """Describe the replicas that exist in the broker's data directory but are not running."""
     store = broker.store
     found = dict(store.out_of_service)
     for replica_id in store.damage.needing_repair:

@@ -1,10 +1,11 @@
-"""Detects that records which a consumer has read are gone from the log (KIP-320).
+"""Detects that records which a consumer has read are no longer in the log (KIP-320).
 
-With flush=interval a power failure may take committed records, and later records get their offsets. So may
-the permanent loss of a majority, in any topic (``broker/bootstrap/loss_assessment.py``). A consumer sends the
-term of the last record that it has read. Only the leader of a term gives offsets to its records, so an equal
-term at that offset means the same record, and the same records before it. If the term differs, or the log
-ends before, the two agree up to the end of the log's entries of that term or of lower ones.
+With ``flush="interval"``, a power failure can lose committed records, and later records then reuse their
+offsets. The permanent loss of a majority can do the same in any topic
+(``broker/bootstrap/loss_assessment.py``). A consumer therefore sends the term of the last record that it has
+read. Only the leader of a term assigns offsets in that term, so the same term at that offset means the same
+record, and the same records before it. If the term differs or the log is shorter, the consumer and the log
+agree only up to the log's last entry with that term or a lower one.
 """
 
 from __future__ import annotations
@@ -20,8 +21,11 @@ _READ_BYTES = 64 << 10
 
 
 def may_be_truncated(replica: PartitionReplica, wanted: FetchPartition) -> bool:
-    """Whether :func:`check` has to be called: the consumer's position is beyond the end of the log, or it may
-    have read another record there."""
+    """Return True if :func:`check` is needed.
+
+    That is the case if the consumer's position is beyond the end of the log, or if it may have read a
+    different record there.
+    """
     if wanted.offset > replica.committed_offset:
         return True
     return (
@@ -30,23 +34,27 @@ def may_be_truncated(replica: PartitionReplica, wanted: FetchPartition) -> bool:
 
 
 def _may_have_lost_records(replica: PartitionReplica, wanted: FetchPartition) -> bool:
-    """Whether records that the consumer has read may be gone. Replicas that sync before they acknowledge lose
-    nothing, unless a majority of them was lost."""
+    """Return True if records that the consumer has read may have been lost.
+
+    Replicas that sync before they acknowledge lose nothing, unless a majority of them was lost.
+    """
     log = replica.log
     lossy = log.spec.flush_interval_ms > 0 or replica.node.term >= HISTORY_TERMS
     return lossy and wanted.last_term > 0 and wanted.offset > log.start_offset
 
 
 async def check(replica: PartitionReplica, wanted: FetchPartition) -> None:
-    """Compare the log with what a consumer has read. First a quorum has to confirm that this replica leads,
-    because a deposed leader that does not know it yet may lack entries of its successor.
+    """Compare the log with what a consumer has read.
+
+    A quorum must first confirm this replica's leadership, because a leader that does not yet know it was
+    deposed may lack its successor's entries.
 
     Raises:
-        LogTruncated: the record before ``wanted.offset`` is gone. Its ``offset`` detail says up to where both
-            agree.
-        OffsetOutOfRange: the log has not reached this offset, and no loss explains that.
-        NotLeader: this replica does not lead.
-        StorageFailed, DamagedData: the log cannot be read.
+        LogTruncated: The record before ``wanted.offset`` is gone. The error's ``offset`` detail says up to
+            where the consumer and the log agree.
+        OffsetOutOfRange: The log has not reached this offset, and no data loss explains that.
+        NotLeader: This replica is not the leader.
+        StorageFailed, DamagedData: The log cannot be read.
     """
     await replica.confirm_leadership()
     if not _may_have_lost_records(replica, wanted):
@@ -60,7 +68,7 @@ async def check(replica: PartitionReplica, wanted: FetchPartition) -> None:
             return
     agreed = await end_of_term(replica, term)
     if agreed >= offset:
-        agreed = offset - 1  # the log has another record there: none of that term is left
+        agreed = offset - 1  # the log has a different record there, and none of that term is left
     raise LogTruncated(
         f"{replica.name} does not hold the record before offset {offset}, of term {term}, any more; records "
         f"before offset {agreed} may be unchanged",
@@ -69,8 +77,10 @@ async def check(replica: PartitionReplica, wanted: FetchPartition) -> None:
 
 
 async def end_of_term(replica: PartitionReplica, term: int) -> int:
-    """The record offset after the last entry of ``term`` or a lower one. A quorum has to have confirmed that
-    this replica leads."""
+    """Return the record offset after the last entry whose term is at most ``term``.
+
+    The caller must have confirmed this replica's leadership with a quorum.
+    """
     log, node = replica.log, replica.node
     index = node.last_index_of(term) + 1
     while index <= node.applied:
