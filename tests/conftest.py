@@ -18,17 +18,19 @@ from tests.random_inputs import MORE, recombined
 
 EVERYDAY = Path(__file__).parent / "ray" / "test_everyday.py"
 
-# An example that takes long on a busy machine is no failure.
+# Disable Hypothesis's time limits, because a slow example on a busy machine is not a failure.
 _PATIENT = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 settings.register_profile("same", derandomize=True, **_PATIENT)
 settings.register_profile("new", print_blob=True, **_PATIENT)
 settings.register_profile("long", max_examples=20_000, print_blob=True, **_PATIENT)
-settings.load_profile("same")  # unless the command line says --hypothesis-profile=new or long
+settings.load_profile("same")  # Override this default with --hypothesis-profile=new or long.
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
-    """With INPUTS=20000 a test of a parser gets so many more inputs."""
+    """Run the tests marked ``parser`` with extra inputs if INPUTS is set. For example, INPUTS=20000 adds
+    20,000.
+    """
     if not MORE or pyfuncitem.get_closest_marker("parser") is None:
         return (yield)
     with recombined(pyfuncitem.obj, MORE):
@@ -36,21 +38,24 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Set up what the processes that tests start inherit.
+    """Set up the environment that child processes of the tests inherit.
 
-    Clusters leave no notes with whoever runs the tests: their nodes have a state folder of their own. Ctrl-C
-    works also if a shell has started the tests in the background, where it lets everything ignore SIGINT.
+    Test clusters get a temporary state folder, so that they leave no files in the developer's own. The SIGINT
+    handler is reset, because a shell that starts the tests in the background makes them ignore SIGINT.
     """
     signal.signal(signal.SIGINT, signal.default_int_handler)
     state = tempfile.TemporaryDirectory(prefix="raftlog-state-", ignore_cleanup_errors=True)
     os.environ["RAFTLOG_STATE_DIR"] = state.name
     config.add_cleanup(state.cleanup)
-    # Typer builds all commands anew for each one that a test runs, which takes longer than most of them.
+    # Cache Typer's command tree. Typer would rebuild it for every command that a test runs, which takes
+    # longer than most commands do.
     typer.testing._get_command = typer.main.get_command = cache(typer.main.get_command)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Of the tests on a real Ray, `make test` runs those of one file. It leaves out the long ones, too."""
+    """Mark the tests that `make test` skips as slow: those in long.txt, and all Ray tests outside
+    test_everyday.py.
+    """
     long = set(Path(__file__).with_name("long.txt").read_text(encoding="utf-8").splitlines())
     for item in items:
         if item.nodeid in long or (item.get_closest_marker("ray") and item.path != EVERYDAY):

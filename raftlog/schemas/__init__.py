@@ -1,18 +1,21 @@
-"""Typed values: what a schema says of a topic's values, as columns and back.
+"""Converts a topic's values to Arrow columns and back, according to a schema.
 
-A schema is a pydantic model, an Arrow schema or a registry's. ``value_schema.py`` has what each of them can
-do: decode values to columns, or say why they do not fit, and encode columns to values.
+A schema is a pydantic model, an Arrow schema, a Protobuf class or a schema in a registry. ``value_schema.py``
+defines their common interface: decode values to columns, reporting why any value does not match, and encode
+columns to values.
 
-For JSON, ``fields.py`` describes an object's fields. pyarrow parses all values at once
-(``json_parsing.py``), and what it refuses is decoded one by one (``json_rows.py``), which decides.
-``json_schema.py`` has both, and ``json_writing.py`` is the way back. ``models.py`` reads pydantic models.
-Without a schema, ``shapes.py`` notes what values have been, and ``inferring.py`` chooses columns for that.
+For JSON, ``fields.py`` describes an object's fields. On the fast path, pyarrow parses all values at once
+(``json_parsing.py``). The values that it rejects take the slow path (``json_rows.py``), which decodes them
+one by one and has the final say. ``json_schema.py`` combines both paths, and ``json_writing.py`` encodes.
+``models.py`` reads pydantic models. Without a schema, ``shapes.py`` summarizes the values seen so far, and
+``inferring.py`` chooses columns from that summary.
 
-``registry.py`` asks a registry, ``framing.py`` tells which of its schemas a value names, and
-``avro_schema.py`` reads and writes Avro, within ``avro_limits.py``. ``registered_json.py`` reads JSON Schema,
-and ``keys.py`` uses any of these for keys.
+``registry.py`` queries a schema registry, and ``framing.py`` finds the schema id in each value.
+``avro_schema.py`` reads and writes Avro, subject to the limits in ``avro_limits.py``. ``registered_json.py``
+reads JSON Schema, and ``keys.py`` applies any kind of schema to keys.
 
-Nothing here needs Ray: ``raftlog.data`` reads and writes topics with it. Begin with ``json_schema.py``.
+This package does not need Ray. ``raftlog.data`` uses it to read and write topics. Start reading with
+``json_schema.py``.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Keeps a few bytes of Avro from costing minutes or gigabytes.
+"""Prevents a few bytes of Avro from costing minutes of CPU time or gigabytes of memory.
 
-Most values cost as much as they are long. Three things do not: a list whose items take no bytes has as many
-as its count says; the time for a decimal grows with the square of its length; and a schema doubles with each
-named type that uses the one before twice. Encodings are those of Avro 1.12, "Binary Encoding".
+The cost of most values is proportional to their length. There are three exceptions. A list whose items take
+no bytes can claim any number of items. The time to decode a decimal is quadratic in its length. And an
+expanded schema doubles in size with each named type that uses the previous one twice. The encodings are those
+of Avro 1.12, "Binary Encoding".
 """
 
 from __future__ import annotations
@@ -15,23 +16,25 @@ from raftlog.record.layout import read_varint
 from raftlog.schemas.avro_types import Avro
 
 EMPTY_MAX: Final = 1_000
-"""Items without bytes, and fields of such items, that a value may have more than it has bytes."""
+"""A value may contain this many zero-byte items (counting their fields too), plus one for each of its
+bytes.
+"""
 DECIMAL_BYTES_MAX: Final = 1_024
 TYPES_MAX: Final = 100_000
-"""Of a schema that is written out."""
+"""The maximum number of fields and types in a schema once its named types are expanded."""
 _WIDTHS: Final = {"null": 0, "boolean": 1, "float": 4, "double": 8}
 _RECORDS: Final = ("record", "error")
 
 
 def check_size(schema: Any, named: Mapping[str, Any]) -> None:
-    """Raise ConfigError if a schema has too many types when those that it names are written out."""
+    """Raise ConfigError if a schema would have too many types once its named types are expanded."""
     sizes: dict[str, int] = {}
 
     def size(kind: Any) -> int:
         if not isinstance(kind, str):
             return 1 + sum(map(size, _inner(kind)))
         if kind in named and kind not in sizes:
-            sizes[kind] = 1  # within itself it stays a name
+            sizes[kind] = 1  # A recursive reference is not expanded, so it counts as one type.
             sizes[kind] = size(named[kind])
         return sizes.get(kind, 1)
 
@@ -40,10 +43,11 @@ def check_size(schema: Any, named: Mapping[str, Any]) -> None:
 
 
 class Limits:
-    """Looks at values before they are decoded, if their schema calls for that.
+    """Checks that Avro values are safe to decode. Values are scanned only if their schema allows expensive
+    ones.
 
     Args:
-        schema: written out, and not within itself.
+        schema: The writer's schema, with named types expanded. It must not be recursive.
     """
 
     def __init__(self, schema: Avro) -> None:
@@ -54,17 +58,19 @@ class Limits:
             for each in kinds
             if each["type"] == "array" and _is_empty(each["items"])
         }
-        """Lists whose items take no bytes -> what each item counts for."""
+        """Maps the ``id()`` of each array type whose items take no bytes to the cost of one item."""
         self._has_decimals = any(each.get("logicalType") == "decimal" for each in kinds)
 
     def check(self, body: bytes) -> None:
-        """Raise ValueError if a value would cost too much. A wrong one may also raise anything else."""
+        """Raise ValueError if decoding the value would be too expensive. A malformed value may raise any
+        exception.
+        """
         if self._empty or (self._has_decimals and len(body) > DECIMAL_BYTES_MAX):
             _Walk(body, self._empty).skip(self._schema)
 
 
 class _Walk:
-    """Goes through one value. Each turn of a loop takes a byte or more."""
+    """Skips through one Avro value without decoding it. Every loop iteration consumes at least one byte."""
 
     def __init__(self, body: bytes, empty: Mapping[int, int]) -> None:
         self._body = body
@@ -93,13 +99,13 @@ class _Walk:
             self._advance(size)
         elif kind in _WIDTHS:
             self._advance(_WIDTHS[kind])
-        else:  # int, long, enum
+        else:  # The types int, long and enum are all encoded as one varint.
             self._long()
 
     def _skip_blocks(self, schema: Mapping[str, Any]) -> None:
         while count := self._long():
             if count < 0:
-                self._long()  # the block's bytes
+                self._long()  # A negative count is followed by the block's size in bytes.
             if id(schema) in self._empty:
                 self._left -= abs(count) * self._empty[id(schema)]
                 if self._left < 0:
@@ -124,7 +130,7 @@ class _Walk:
 
 
 def _inner(schema: Any) -> list[Any]:
-    """The types of which one is made."""
+    """Return the types that are directly nested in an Avro type."""
     if not isinstance(schema, Mapping):
         return schema if isinstance(schema, list) else []
     kind = schema["type"]
@@ -142,7 +148,7 @@ def _all(schema: Avro) -> Iterator[Avro]:
 
 
 def _is_empty(schema: Avro) -> bool:
-    """Whether values of a type take no bytes."""
+    """Return whether the values of an Avro type are encoded in zero bytes."""
     if not isinstance(schema, Mapping):
         return bool(schema == "null")
     kind = schema["type"]

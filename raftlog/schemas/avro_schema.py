@@ -1,11 +1,12 @@
-"""Values of Avro as columns, and columns as values of Avro.
+"""Converts Avro values to columns, and columns to Avro values.
 
-A value has no mark where it ends, and polars reads files, in which values follow each other. So each value
-gets a number behind it that no writer can know (:class:`_Fast`): if a value is longer or shorter than its
-schema says, the numbers tell, and row i is always value i. What polars does not read, fastavro reads one by
-one.
+The fast path uses polars, which reads Avro files, in which values follow each other without any end marker.
+Each value is therefore followed by a sentinel number that no writer can predict (see :class:`_Fast`). If a
+value is longer or shorter than its schema says, the sentinels reveal it, so row i is always value i. Values
+that polars cannot read are decoded one by one with fastavro.
 
-A value also chooses its schema, among all of the registry. Whatever that is, it costs only this value's row.
+Each value names its own writer schema, which can be any schema in the registry. A bad schema invalidates only
+the rows of the values that name it.
 """
 
 from __future__ import annotations
@@ -41,22 +42,23 @@ _SYNC: Final = bytes(16)
 _NUMBER_BYTES: Final = 8
 _WRONG: Final = (
     polars.exceptions.PolarsError,
-    polars.exceptions.PanicException,  # says so on stderr as well
+    polars.exceptions.PanicException,  # polars also prints the panic on stderr.
     pa.ArrowException,
     IndexError,
     OSError,
 )
-"""What happens if a value is wrong."""
+"""The exceptions that the polars fast path can raise for a malformed value."""
 
 
 class AvroSchema(ValueSchema):
-    """Records of Avro.
+    """Decodes and encodes Avro records whose schemas are in a registry.
 
     Args:
-        registry: where the schemas of values are.
-        reader: what the columns are. Values of other schemas are converted to it, as Avro says.
-        subject: of which that is a version.
-        of_keys: they are keys, which need not be records.
+        registry: The registry that holds the writer schemas.
+        reader: The reader schema, which defines the columns. Values written with other schemas are converted
+            by Avro's schema resolution rules.
+        subject: The registry subject that ``reader`` is a version of.
+        of_keys: True if this schema is for keys, which need not be Avro records.
     """
 
     reads_headers = True
@@ -111,7 +113,9 @@ class AvroSchema(ValueSchema):
         return Decoded(take_rows(pa.concat_arrays(parts), places), reasons)
 
     def _decode_alike(self, bodies: pa.BinaryArray, writer: _Reading) -> Decoded:
-        """Decode values that have been written with the same schema."""
+        """Decode values that share one writer schema, using polars where possible and fastavro for the
+        rest.
+        """
         fast = writer.fast
         refused = np.ones(len(bodies), bool)
         parts = []
@@ -170,14 +174,14 @@ class AvroSchema(ValueSchema):
 
 
 class _Fast:
-    """Reads values of one schema with polars.
+    """The fast path, which decodes many values of one writer schema at once with polars.
 
     Args:
-        written: their schema.
-        wanted: the schema of the columns.
+        written: The writer schema.
+        wanted: The reader schema, which defines the columns.
 
     Raises:
-        Slow: only fastavro does that.
+        Slow: Only fastavro can handle this pair of schemas.
     """
 
     def __init__(self, written: Avro, wanted: Avro) -> None:
@@ -196,7 +200,9 @@ class _Fast:
         self._header = b"Obj\x01" + varint(2) + about + varint(0) + _SYNC
 
     def read(self, bodies: pa.BinaryArray) -> tuple[pa.StructArray, Any]:
-        """Read what is right. Returns the columns of these, and which values are left."""
+        """Decode the values that polars accepts. Return their columns, and a mask of the values that remain
+        undecoded.
+        """
         refused = np.zeros(len(bodies), bool)
         while not refused.all():
             some = bodies.filter(pa.array(~refused)) if refused.any() else bodies
@@ -231,7 +237,7 @@ class _Fast:
             return None
 
     def _as_wanted(self, columns: pa.StructArray) -> pa.StructArray:
-        """Convert what another schema has written."""
+        """Convert columns from the writer schema to the reader schema."""
         if not self._steps:
             return columns
         fields = [self._kind.field(number) for number in range(self._kind.num_fields)]
@@ -245,10 +251,10 @@ class _Fast:
 
 
 def _with_symbols(array: pa.Array, schema: Avro) -> pa.Array:
-    """Put the symbols of enums in the place of their numbers.
+    """Replace the indexes of enum values with their symbols.
 
     Raises:
-        IndexError: there is no such symbol.
+        IndexError: An index has no symbol.
     """
     if isinstance(schema, list):
         schema = next(each for each in schema if each != "null")
@@ -269,17 +275,18 @@ def _with_symbols(array: pa.Array, schema: Avro) -> pa.Array:
 
 
 class Slow(Exception):
-    """polars cannot read it."""
+    """polars cannot decode this schema, so fastavro must be used."""
 
 
 _WIDER: Final = {"int": ("long", "float", "double"), "long": ("float", "double"), "float": ("double",)}
 
 
 def _steps(written: Avro, wanted: Avro) -> list[int | pa.Scalar]:
-    """Where each field of ``wanted`` is in ``written``, or what it is if it is not there.
+    """For each field of the reader schema, return its index in the writer schema, or its default if it is
+    missing there.
 
     Raises:
-        Slow: Avro's rules for it are not simple.
+        Slow: The conversion needs more of Avro's resolution rules than simple type promotion and defaults.
     """
     there = {each["name"]: (number, each["type"]) for number, each in enumerate(written["fields"])}
     steps: list[int | pa.Scalar] = []
@@ -304,7 +311,7 @@ def _steps(written: Avro, wanted: Avro) -> list[int | pa.Scalar]:
 
 
 def _alone(kind: Avro) -> Avro:
-    """The type without null."""
+    """Return the name of a possibly nullable primitive type, or None for any other type."""
     others = [each for each in kind if each != "null"] if isinstance(kind, list) else [kind]
     return others[0] if len(others) == 1 and isinstance(others[0], str) else None
 
@@ -315,7 +322,7 @@ def _array(column: pa.ChunkedArray) -> pa.Array:
 
 
 class _Reading(NamedTuple):
-    """How values of one schema are read."""
+    """Everything that is needed to decode the values of one writer schema."""
 
     id: int | None
     parsed: Any
@@ -325,7 +332,9 @@ class _Reading(NamedTuple):
 
 @lru_cache(maxsize=256)
 def _reading(writer: Registered, reader: Registered, is_bare: bool) -> _Reading | str:
-    """How values of one schema become columns of another, or why none does."""
+    """Prepare to decode values of ``writer`` as ``reader``. If that is impossible, return the reason as a
+    string.
+    """
     if writer.kind != "AVRO":
         return f"schema {writer.id} is {writer.kind}, not Avro"
     try:
@@ -337,7 +346,7 @@ def _reading(writer: Registered, reader: Registered, is_bare: bool) -> _Reading 
                 return f"schema {writer.id} is of records {written['name']:.200}, not {wanted['name']}"
             with suppress(Slow):
                 fast = _Fast(written, wanted)
-        column_of(written)  # refuses one that contains itself
+        column_of(written)  # This call rejects recursive schemas.
         return _Reading(writer.id, _parsed(writer), Limits(written), fast)
     except Exception as error:  # noqa: BLE001  # of any kind, according to where the schema is wrong
         return f"schema {writer.id} cannot be used: {str(error) or type(error).__name__:.300}"
@@ -348,23 +357,23 @@ def _is_record(schema: Avro) -> bool:
 
 
 def _in_record(schema: Registered) -> Registered:
-    """A record with one field of this type, which has the same bytes."""
+    """Wrap a schema in a record with a single field. The binary encoding stays the same."""
     fields = [{"name": "key", "type": json.loads(schema.text)}]
     return schema._replace(text=json.dumps({"type": "record", "name": "_Bare", "fields": fields}))
 
 
 @lru_cache(maxsize=256)
 def _parsed(schema: Registered) -> Any:
-    """The schema as fastavro has it, with those to which it refers."""
+    """Parse a schema with fastavro, resolving its references to other schemas."""
     return fastavro.parse_schema(json.loads(schema.text), _references(schema, {}))
 
 
 @lru_cache(maxsize=256)
 def _written_out(schema: Registered) -> Avro:
-    """The schema without names that stand for types.
+    """Return the schema with every reference to a named type replaced by the type's definition.
 
     Raises:
-        ConfigError: that would be too large.
+        ConfigError: The expanded schema would be too large.
     """
     named = _references(schema, {})
     check_size(fastavro.parse_schema(json.loads(schema.text), named), named)
@@ -372,7 +381,7 @@ def _written_out(schema: Registered) -> Avro:
 
 
 def _references(schema: Registered, named: dict[str, Any]) -> dict[str, Any]:
-    """The types of other schemas that this one uses."""
+    """Add the named types of all referenced schemas to ``named``, and return it."""
     for each in schema.references:
         _references(each, named)
         fastavro.parse_schema(json.loads(each.text), named)

@@ -1,4 +1,4 @@
-"""What types of Avro are as columns."""
+"""Maps Avro types to Arrow column types."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftlog.errors import ConfigError
 from raftlog.record.arrow import pa
 
 Avro: TypeAlias = Any
-"""A schema of Avro, in which all named types are written out."""
+"""An Avro schema in which all references to named types are expanded."""
 
 _PLAIN: Final = {
     "null": pa.null(),
@@ -39,39 +39,39 @@ _LOGICAL: Final = {
 }
 _DEPTH_MAX: Final = 50
 _FIXED_FAST_MAX: Final = 1024
-"""In polars a null of a fixed size takes all its bytes."""
+"""The largest ``fixed`` type that is read with polars, in which even a null occupies the full size."""
 _DIGITS_MAX: Final = 38
-"""Of a decimal of 16 bytes."""
+"""The maximum precision of a 16-byte decimal (decimal128)."""
 
 
 @dataclass(frozen=True)
 class Column:
-    """A column for values of a type."""
+    """Describes the Arrow column for an Avro type, and how to convert its values."""
 
     type: pa.DataType
     nullable: bool = False
     is_fast: bool = True
-    """polars reads it."""
+    """True if polars can decode this type."""
     is_joined: bool = True
-    """:mod:`~raftlog.schemas.avro_writing` writes it."""
+    """True if the vectorized encoder in :mod:`~raftlog.schemas.avro_writing` can write this type."""
     plain: Callable[[Any], Any] | None = None
-    """Turns what fastavro reads into what pyarrow takes. None: it is that."""
+    """Converts a value from fastavro to one that pyarrow accepts. It is None if no conversion is needed."""
     avro: Callable[[Any], Any] | None = None
-    """Turns what pyarrow gives into what fastavro writes. None: it is that."""
+    """Converts a value from pyarrow to one that fastavro accepts. It is None if no conversion is needed."""
 
 
 def column_of(schema: Avro, depth: int = 0) -> Column:
-    """The column for a type.
+    """Return the column description for an Avro type.
 
     Raises:
-        ConfigError: the type contains itself.
+        ConfigError: The type is recursive.
     """
     if depth > _DEPTH_MAX:
         raise ConfigError("the schema contains itself, and columns cannot")
     if isinstance(schema, list):
         return _union(schema, depth)
     if not isinstance(schema, Mapping):
-        if schema not in _PLAIN:  # the name of a type that is being described
+        if schema not in _PLAIN:  # A name that remains after expansion is a recursive reference.
             raise ConfigError(f"{schema} contains itself, and columns cannot")
         return Column(
             _PLAIN[schema],
@@ -164,19 +164,25 @@ def _each(change: Callable[[Any], Any] | None) -> Callable[[Any], Any] | None:
 
 
 def _bytes(value: Any) -> Any:
-    """A default has a character for each byte."""
+    """Convert a bytes default, which Avro writes as a string with one character per byte. Other values pass
+    through.
+    """
     return value.encode("latin-1") if isinstance(value, str) else value
 
 
 def _decimal(places: int, value: Any) -> Any:
-    """A default comes as its bytes."""
+    """Convert a decimal's default, which is given as its encoded bytes, to a Decimal. Other values pass
+    through.
+    """
     if not isinstance(value, bytes | str):
         return value
     return Decimal(f"{int.from_bytes(_bytes(value), 'big', signed=True)}e-{places}")
 
 
 def default_of(field: Mapping[str, Any]) -> pa.Scalar | None:
-    """The default of a record's field in its column. None: it has none, or none that needs no decoder."""
+    """Return a record field's default as an Arrow scalar, or None if it has none or is too complex to convert
+    directly.
+    """
     if "default" not in field:
         return None
     column, given = column_of(field["type"]), field["default"]
@@ -189,13 +195,18 @@ def default_of(field: Mapping[str, Any]) -> pa.Scalar | None:
 
 
 def is_called(written: Avro, wanted: Avro) -> bool:
-    """Whether a named type may be read as another: by their names without namespaces, or an alias."""
+    """Return whether the writer's named type matches the reader's name or one of its aliases, ignoring
+    namespaces.
+    """
     names = (wanted["name"], *wanted.get("aliases", ()))
     return written["name"].rpartition(".")[2] in (each.rpartition(".")[2] for each in names)
 
 
 def are_alike(written: Avro, wanted: Avro) -> bool:
-    """Whether values stay as they are as far as names, symbols and sizes go, which columns do not show."""
+    """Return whether two schemas agree on type names, enum symbols and fixed sizes.
+
+    These properties matter for schema resolution, but are not visible in the Arrow types.
+    """
     written, wanted = _without_null(written), _without_null(wanted)
     kinds = [each["type"] if isinstance(each, Mapping) else each for each in (written, wanted)]
     if not any(kind in ("record", "error", "enum", "fixed", "array") for kind in kinds):
@@ -236,8 +247,11 @@ def _text_of(value: Any) -> str:
 
 
 def with_own_names(schema: Avro, count: list[int] | None = None) -> Avro:
-    """The same schema for polars. Every named type has another name, because what is written out twice would
-    have one name twice. Enums are the numbers as which they are written, because polars fails with them."""
+    """Rewrite a schema so that polars can read it.
+
+    Every named type gets a unique name, because a type that is expanded twice would define its name twice.
+    Enums become ints, which have the same encoding, because polars fails on enums.
+    """
     count = [0] if count is None else count
     if isinstance(schema, list):
         return [with_own_names(each, count) for each in schema]

@@ -1,7 +1,7 @@
-"""Writes columns as values of Avro, without a Python object for each row.
+"""Encodes columns as Avro values with vectorized operations, without creating a Python object per row.
 
-A value of Avro is its fields one after another. So each column becomes bytes, and Arrow joins them. What the
-schema does not allow becomes null, and then the whole value is null.
+An Avro value is the concatenation of its fields, so each column is encoded to bytes and Arrow joins the
+results. An item that the schema does not allow becomes null, which makes the whole encoded value null.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from raftlog.schemas.avro_types import Avro
 
 BYTES: Final = pa.large_binary()
 _END: Final = b"\0"
-"""After the last block of a list or map."""
+"""The zero count that follows the last block of a list or map."""
 _DECIMAL_BYTES: Final = 16
 
 
 def avro_of(array: pa.Array, schema: Avro) -> pa.LargeBinaryArray:
-    """The items of a column in Avro.
+    """Encode each item of a column in Avro's binary format.
 
     Args:
-        array: of the type of :func:`~raftlog.schemas.avro_types.column_of`.
-        schema: without unions of several types.
+        array: A column of the type that :func:`~raftlog.schemas.avro_types.column_of` gives for ``schema``.
+        schema: The Avro type. Its unions may contain only one type other than null.
     """
     if isinstance(schema, list):
         return _nullable(array, schema)
@@ -66,12 +66,14 @@ def _joined(*pieces: Any) -> pa.LargeBinaryArray:
 
 
 def _masked(made: pa.LargeBinaryArray, array: pa.Array) -> pa.LargeBinaryArray:
-    """The same, with null where the array has it."""
+    """Return ``made`` with null wherever ``array`` is null."""
     return pc.if_else(array.is_valid(), made, pa.scalar(None, BYTES)) if array.null_count else made
 
 
 def _blocks(array: pa.Array, items: pa.LargeBinaryArray) -> pa.LargeBinaryArray:
-    """Lists or maps of these items: one block with all of them, and the end."""
+    """Encode each list or map, given its encoded ``items``, as a single Avro block followed by the end
+    marker.
+    """
     if pa.types.is_map(array.type):
         lengths = np.diff(array.offsets.to_numpy())
     else:
@@ -85,7 +87,7 @@ def _blocks(array: pa.Array, items: pa.LargeBinaryArray) -> pa.LargeBinaryArray:
 
 
 def _numbers(array: pa.Array) -> pa.LargeBinaryArray:
-    """Integers, and times as such."""
+    """Encode integers as varints. Dates and times are encoded as their underlying integers."""
     width = pa.int32() if array.type.bit_width == 32 else pa.int64()
     numbers = array.cast(width).cast(pa.int64())
     return _masked(varints(pc.fill_null(numbers, 0).to_numpy()), array)
@@ -102,20 +104,20 @@ def _floats(array: pa.Array) -> pa.LargeBinaryArray:
 
 
 def _fixed(array: pa.Array, rows: Any) -> pa.LargeBinaryArray:
-    """A rectangle of bytes, one row for each item."""
+    """Convert a 2-D byte array, with one row per item, to a binary column that has the nulls of ``array``."""
     data = np.ascontiguousarray(rows)
     made = pa.Array.from_buffers(pa.binary(data.shape[1]), len(data), [None, pa.py_buffer(data)])
     return _masked(made.cast(BYTES), array)
 
 
 def _with_lengths(array: pa.Array) -> pa.LargeBinaryArray:
-    """Texts or bytes, each after its length."""
+    """Encode strings or bytes, each prefixed with its length."""
     column = array.cast(BYTES)
     return _joined(varints(np.maximum(lengths_of(column), 0)), column)
 
 
 def _decimals(array: pa.Decimal128Array) -> Any:
-    """Numbers without their point, with the highest byte first."""
+    """Return the unscaled values of the decimals as rows of 16 big-endian bytes."""
     if not len(array):
         return np.empty((0, _DECIMAL_BYTES), np.uint8)
     data = np.frombuffer(array.buffers()[1], np.uint8)
@@ -124,11 +126,14 @@ def _decimals(array: pa.Decimal128Array) -> Any:
 
 
 def _shortest(array: pa.Array, rows: Any) -> pa.LargeBinaryArray:
-    """Numbers without bytes in front that say nothing, each after its length."""
+    """Encode big-endian integers without their redundant leading sign bytes, each prefixed with its
+    length.
+    """
     sign = np.where(rows[:, 0] >= 0x80, np.uint8(0xFF), np.uint8(0))
     idle = np.logical_and.accumulate(rows == sign[:, None], axis=1).sum(axis=1)
     first = np.minimum(idle, _DECIMAL_BYTES - 1)
-    lost = (rows[np.arange(len(rows)), first] ^ sign) >= 0x80  # the first bit is the sign
+    # Keep one more byte if the top bit would otherwise give the wrong sign.
+    lost = (rows[np.arange(len(rows)), first] ^ sign) >= 0x80
     first = np.where(lost, first - 1, first)
     begins: Integers = np.arange(len(rows)) * _DECIMAL_BYTES
     cuts = np.empty(2 * len(rows) + 1, np.int64)

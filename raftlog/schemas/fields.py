@@ -1,5 +1,6 @@
-"""The fields of a schema: how each is named in JSON, which column it becomes, and what its values have to
-be."""
+"""Describes the fields of a JSON schema: their JSON names, their columns, and the constraints on their
+values.
+"""
 
 from __future__ import annotations
 
@@ -14,47 +15,55 @@ from raftlog.record.arrow import Booleans, np, pa
 from raftlog.record.arrow_rows import is_bytes_or_text
 
 Check: TypeAlias = Callable[[pa.Array], pa.BooleanArray]
-"""Says of each item whether it is valid. Null: it is."""
+"""A vectorized check that returns whether each item is valid. A null result counts as valid."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Field:
-    """A field of a schema, or the items of a list."""
+    """Describes one field of a schema, or the items of a list."""
 
     type: pa.DataType
     parsed: pa.DataType | None
-    """The type with which pyarrow reads it from JSON. None: records with it are decoded one by one."""
+    """The type as which pyarrow parses this field from JSON, or None if records must be decoded one by
+    one.
+    """
     name: str = ""
-    """Of the column, or of the field of a struct."""
+    """The name of the column or struct field."""
     key: str = ""
-    """Its name in JSON."""
+    """The field's name in JSON."""
     nullable: bool = True
     default: pa.Scalar | None = None
-    """What it is where JSON lacks it. None: null, or nothing that is known beforehand."""
+    """The value to use if the JSON lacks the field. It is None if the default is null or not known in
+    advance.
+    """
     may_default: bool = False
-    """It may have a default."""
+    """True if the field may have a default, so that its absence is not necessarily an error."""
     children: tuple[Field, ...] = ()
-    """The fields of a struct, the items of a list, or the keys and items of a map."""
+    """The nested fields: those of a struct, the item of a list, or the key and value of a map."""
     checks: tuple[Check, ...] = ()
     is_json: bool = False
-    """The column has texts of JSON, because the values have different types."""
+    """True if the column holds each value as JSON text, because the values can have different types."""
     takes_any: bool = False
-    """The column has texts as they are, and other values as texts of JSON."""
+    """True if the column holds strings unchanged, and all other values as JSON text."""
     is_exact: bool = False
-    """An integer of which a double would lose digits does not fit; with 32 bits, no such number does."""
+    """True if numbers must not lose digits: a double rejects integers that it cannot hold exactly, and a
+    32-bit float rejects any such number.
+    """
     is_closed: bool = False
-    """An object with other fields does not fit."""
+    """True if an object with unknown fields is invalid."""
     omits_null: bool = False
-    """Where it is null, it is not written."""
+    """True if the field is left out of the JSON output when it is null."""
     plain: Callable[[Any], Any] | None = None
-    """Turns an attribute of a model into what pyarrow takes. None: it is that."""
+    """Converts a pydantic model's attribute to a value that pyarrow accepts. It is None if no conversion is
+    needed.
+    """
 
 
 def struct_of(children: Sequence[Field]) -> Field:
-    """A struct with these fields, without a name.
+    """Return an unnamed struct field with these children.
 
     Raises:
-        ConfigError: two of them have the same name.
+        ConfigError: Two children have the same name.
     """
     for names in ([each.name for each in children], [each.key for each in children]):
         if len(set(names)) < len(names):
@@ -68,21 +77,21 @@ def struct_of(children: Sequence[Field]) -> Field:
 
 
 def list_of(item: Field, kind: pa.DataType | None = None) -> Field:
-    """A list of such items, without a name."""
+    """Return an unnamed list field whose items are described by ``item``."""
     parsed = None if item.parsed is None else pa.list_(pa.field("item", item.parsed))
     return Field(type=kind or pa.list_(item.type), parsed=parsed, children=(item,))
 
 
 def map_of(key: Field, item: Field) -> Field:
-    """An object with any names, without a name itself."""
+    """Return an unnamed map field, which represents a JSON object with arbitrary keys."""
     return Field(type=pa.map_(key.type, item.type), parsed=None, children=(key, item))
 
 
 def field_of(given: pa.Field) -> Field:
-    """A field of an Arrow schema.
+    """Convert a field of an Arrow schema to a :class:`Field`.
 
     Raises:
-        ConfigError: JSON has nothing for its type.
+        ConfigError: JSON cannot represent the field's type.
     """
     return replace(
         _field_of(given.name, given.type), name=given.name, key=given.name, nullable=given.nullable
@@ -104,18 +113,20 @@ def _field_of(name: str, kind: pa.DataType) -> Field:
         if not is_bytes_or_text(kind.key_type):
             raise ConfigError(f"field {name!r} is {kind}, and names in JSON are text")
         return map_of(field_of(kind.key_field), field_of(kind.item_field))
-    if kinds.is_dictionary(kind):  # the same texts, which each table would number differently
+    # Use the plain value type, because each table would number its dictionary differently.
+    if kinds.is_dictionary(kind):
         kind = kind.value_type
-    if kinds.is_null(kind):  # there was no value from which to tell the type
+    if kinds.is_null(kind):  # The column had no value from which to infer a type.
         kind = pa.string()
     return Field(type=kind, parsed=parsed_type(name, kind))
 
 
 def parsed_type(name: str, kind: pa.DataType) -> pa.DataType | None:
-    """The type with which pyarrow reads values of a type from JSON, or None if it cannot.
+    """Return the type as which pyarrow parses values of type ``kind`` from JSON, or None if it cannot parse
+    them.
 
     Raises:
-        ConfigError: JSON has nothing for this type.
+        ConfigError: JSON cannot represent this type.
     """
     kinds = pa.types
     if kinds.is_floating(kind):
@@ -132,7 +143,9 @@ def parsed_type(name: str, kind: pa.DataType) -> pa.DataType | None:
 
 
 def doubtful(array: pa.Array, field: Field) -> Booleans | None:
-    """Which items of a column may be against the schema. None: none is."""
+    """Return a mask of the items that may violate the schema and need an individual check, or None if there
+    are none.
+    """
     asks = field.may_default or not field.nullable
     found = _nulls(array) if asks and array.null_count else None
     for check in field.checks:
@@ -156,7 +169,7 @@ def doubtful(array: pa.Array, field: Field) -> Booleans | None:
 
 
 def is_list(kind: pa.DataType) -> bool:
-    """Whether a type is one of Arrow's lists."""
+    """Return whether ``kind`` is any of Arrow's list types."""
     kinds = pa.types
     return bool(kinds.is_list(kind) or kinds.is_large_list(kind) or kinds.is_fixed_size_list(kind))
 

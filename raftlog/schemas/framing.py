@@ -1,4 +1,4 @@
-"""Tells which schema each value names, in front of it or in a header."""
+"""Extracts the id of each value's registry schema, from the value's prefix or from a record header."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from raftlog.record.arrow import Booleans, Integers, np, pa
 from raftlog.schemas.registry import ID_BYTES, Key, key_of
 
 HEADER: Final = "__value_schema_id"
-"""Newer serializers of Confluent's write it."""
+"""The record header in which newer Confluent serializers write the id of the value's schema."""
 KEY_HEADER: Final = "__key_schema_id"
 
 
 class Framed(NamedTuple):
-    """Values, and the schemas that they name."""
+    """Values that are grouped by the schema id that they carry."""
 
     rows: dict[Key | None, Integers]
-    """Which values name a schema; None: those that name none."""
+    """The row numbers for each schema id. Values without a schema id are listed under None."""
     bodies: pa.BinaryArray
-    """All values, without that."""
+    """All values, with the schema id prefix removed."""
 
 
 def by_schema(values: pa.BinaryArray, headers: pa.ListArray | None, header: str = HEADER) -> Framed:
-    """Group values by their schemas. There may be as many of those as values."""
+    """Group values by schema id. This stays efficient even if every value has a different id."""
     names, bodies = _split(values)
     if headers is not None and (in_header := _in_headers(headers, header)) is not None:
         whole = in_header.is_valid()
@@ -41,8 +41,10 @@ def by_schema(values: pa.BinaryArray, headers: pa.ListArray | None, header: str 
 
 
 def begin_with_zero(values: pa.BinaryArray) -> Booleans | None:
-    """Which values have an id in front, if texts or messages are expected, which never begin so. None: none
-    has."""
+    """Return a mask of the values that begin with a zero byte, or None if none do.
+
+    JSON and Protobuf never begin with a zero byte, so in those formats it indicates a schema id prefix.
+    """
     ends, data = values.buffers()[1:]
     if data is None or not len(values):
         return None
@@ -54,7 +56,7 @@ def begin_with_zero(values: pa.BinaryArray) -> Booleans | None:
 
 
 def without_ids(values: pa.BinaryArray) -> pa.BinaryArray:
-    """The same without the ids of schemas in front, which serializers for JSON Schema write."""
+    """Return the values without the schema id prefix that JSON Schema serializers write."""
     found = begin_with_zero(values)
     if found is None:
         return values
@@ -62,7 +64,7 @@ def without_ids(values: pa.BinaryArray) -> pa.BinaryArray:
 
 
 def _split(values: pa.BinaryArray) -> tuple[pa.BinaryArray, pa.BinaryArray]:
-    """What may be the name of a schema, and the rest."""
+    """Split each value into its first five bytes, which may be a schema id, and the rest."""
     count = len(values)
     _, ends, data = values.buffers()
     bounds = np.frombuffer(ends, np.int32)[values.offset : values.offset + count + 1]
@@ -74,7 +76,7 @@ def _split(values: pa.BinaryArray) -> tuple[pa.BinaryArray, pa.BinaryArray]:
 
 
 def _in_headers(headers: pa.ListArray, header: str) -> pa.BinaryArray | None:
-    """What headers name, or None if no record has such a header."""
+    """Return each record's value for the schema id header, or None if no record has that header."""
     pairs = pc.list_flatten(headers)
     found = pc.equal(pairs.field("key"), header)
     if not pc.any(found).as_py():

@@ -1,4 +1,4 @@
-"""What users may give as a schema."""
+"""Converts the kinds of schema that users may pass as ``schema=`` or ``key_schema=`` to a ``ValueSchema``."""
 
 from __future__ import annotations
 
@@ -29,21 +29,24 @@ if TYPE_CHECKING:
         def __arrow_c_schema__(self) -> object: ...
 
     Schema: TypeAlias = type[BaseModel] | type[Message] | ArrowSchema | Registry | Literal["json"]
-    """A pydantic model, a class of Protobuf messages, an Arrow schema, a registry, or "json" for the fields
-    that are there."""
+    """A pydantic model, a Protobuf message class, an Arrow schema, a registry, or "json" to infer the fields
+    from the data.
+    """
     KeySchema: TypeAlias = Schema | ArrowType
-    """The same, or the type of keys that are texts or numbers."""
+    """Anything that is valid as a ``Schema``, or an Arrow type for keys that are plain strings or numbers."""
 
 
 def schema_of(given: Any, topic: str, of_keys: bool = False) -> ValueSchema | None:
-    """The schema that a user has given for a topic. None: "json", so the values have to be seen first.
+    """Resolve the schema that a user gave for a topic. Return None for "json", which must be inferred from
+    the data.
 
     Args:
-        of_keys: it is that of the keys.
+        of_keys: True if the schema is for the keys instead of the values.
 
     Raises:
-        ConfigError: it is no schema, or has a type without columns, or the registry has none.
-        ConnectionLost, PermissionDenied: the registry does not answer, or not to this login.
+        ConfigError: ``given`` is not a valid schema, has a type that cannot be a column, or is a registry
+            without a schema for the topic.
+        ConnectionLost, PermissionDenied: The registry does not respond, or rejects the credentials.
     """
     from pydantic import BaseModel
 
@@ -70,7 +73,7 @@ def schema_of(given: Any, topic: str, of_keys: bool = False) -> ValueSchema | No
 
 
 def _registered(registry: Registry, topic: str, of_keys: bool) -> ValueSchema:
-    """What a registry says of the values or keys of a topic."""
+    """Return the registry's latest schema for the values or the keys of a topic."""
     subject = registry.subject or f"{topic}-{'key' if of_keys else 'value'}"
     latest = registry.connection().latest(subject)
     if latest.kind == "AVRO":

@@ -1,5 +1,7 @@
-"""Chooses the columns for JSON values that have no schema: the narrowest that hold all values, or those of
-the table for which they are.
+"""Infers columns for JSON values that have no schema.
+
+Each column gets the narrowest type that holds all values or, if the rows go to an existing table, the table's
+type.
 """
 
 from __future__ import annotations
@@ -20,21 +22,21 @@ from raftlog.schemas.json_schema import JsonSchema
 from raftlog.schemas.shapes import INT32_MAX, Objects, Shape
 
 Widens: TypeAlias = Callable[[pa.DataType, pa.DataType], bool]
-"""Whether a table can change a column from one type to the other."""
+"""A function that returns whether a table can change a column from the first type to the second."""
 
 _IDENTIFIER: Final = re.compile(r"(?i:(^|[\W_])ids?)$|[a-z0-9]I[dD]s?$")
 
 
 def never(present: pa.DataType, wider: pa.DataType) -> bool:
-    """For a table whose columns keep their types."""
+    """Return False. This is the ``Widens`` function for tables whose column types cannot change."""
     return False
 
 
 def infer_schema(values: Iterable[bytes]) -> JsonSchema:
-    """The fields that these values have.
+    """Infer a schema from JSON values.
 
     Raises:
-        ConfigError: there are values, and none is an object.
+        ConfigError: There are values, but none of them is an object.
     """
     seen = Objects()
     seen.learn(values)
@@ -43,7 +45,7 @@ def infer_schema(values: Iterable[bytes]) -> JsonSchema:
 
 
 def check_objects(seen: Objects, argument: str = "schema") -> None:
-    """Raise ConfigError if there were values, and none was an object."""
+    """Raise ConfigError if values were seen but none of them was a JSON object."""
     if not seen.has_any and seen.refusal is not None:
         raise ConfigError(f"{argument}='json': no record has an object of JSON ({seen.refusal})")
 
@@ -54,14 +56,17 @@ def schema_for(
     widens: Widens = never,
     before: pa.StructType | None = None,
 ) -> JsonSchema:
-    """The columns for such values. Text stays text, also if it looks like a time, and objects with very many
-    names become maps. A value with other fields does not fit: nothing is left out in silence.
+    """Return a schema for the JSON values that ``seen`` summarizes.
+
+    Strings remain strings even if they look like timestamps, and objects with very many keys become maps. A
+    value with unknown fields does not match the schema, so that no field is dropped silently.
 
     Args:
-        present: the types that a table has for fields. They count, whatever the values are.
-        widens: which of these can be changed.
-        before: the columns of earlier batches. They only widen, so one stray text does not take a column of
-            numbers away from a running program.
+        present: The types that the target table has for the fields. They take precedence over the inferred
+            types.
+        widens: Tells which of the table's types can be widened.
+        before: The columns of earlier batches. Their types can only be widened, so that one stray string does
+            not turn a running program's numeric column into strings.
     """
     present, earlier = present or {}, {each.name: each.type for each in before or ()}
     fields = {
@@ -74,8 +79,11 @@ def schema_for(
 
 
 def settled(shape: Shape, present: pa.DataType) -> pa.DataType | None:
-    """Those parts of a column's type that some values have and others cannot have: the others are stray.
-    None: there is no such part."""
+    """Return the parts of the table's type ``present`` that resolve a conflict between the values seen.
+
+    A part qualifies if some values have that type while others, the strays, cannot. Return None if there is
+    no such part.
+    """
     kinds = pa.types
     if kinds.is_struct(present) and shape.kinds == {dict} and shape.any_name is None:
         parts = {each.name: settled(shape.names.get(each.name, Shape()), each.type) for each in present}
@@ -98,17 +106,18 @@ def settled(shape: Shape, present: pa.DataType) -> pa.DataType | None:
 
 
 def with_room(name: str, given: pa.DataType, shape: Shape, present: pa.DataType | None) -> pa.DataType:
-    """The type with which a field goes to a table: numbers that are new there are doubles.
+    """Return the type with which a field is written to a table. Integer fields that are new to the table
+    become doubles.
 
-    JSON has one kind of number, and 10 may be followed by 10.5. Neither Iceberg nor Delta can promote a long
-    to a double, so the column is one from the start. Identifiers stay integers, and so does what a double
-    cannot hold.
+    JSON has only one kind of number, so 10 may be followed by 10.5. Neither Iceberg nor Delta can promote a
+    long to a double, so the column is a double from the start. Identifiers remain integers, as do values that
+    a double cannot hold exactly.
 
     Args:
-        name: of the field.
-        given: its type in the rows.
-        shape: what its values were.
-        present: its type in the table.
+        name: The field's name.
+        given: The field's type in the rows.
+        shape: The summary of the field's values.
+        present: The field's type in the table, if the table has it.
     """
     kinds = pa.types
     if present is not None and kinds.is_null(present):
@@ -166,13 +175,14 @@ def _field(shape: Shape, present: pa.DataType | None, widens: Widens) -> Field:
         return _plain(pa.string()) if shape.kinds <= {str} else _any()
     if kinds.is_integer(present) or kinds.is_floating(present):
         return _plain(_number(shape, present, widens))
-    with suppress(ConfigError):  # JSON has nothing for it: whoever writes the table says so
+    # If JSON cannot represent the table's type, the table writer reports the mismatch later.
+    with suppress(ConfigError):
         return _plain(present)
     return _narrowest(shape)
 
 
 def _number(shape: Shape, present: pa.DataType, widens: Widens) -> pa.DataType:
-    """The type for numbers that go to a column of numbers."""
+    """Return the type for numbers that go to an existing numeric column, widened if necessary and allowed."""
     wider = []
     if pa.types.is_floating(present):
         wider.append(pa.float64())

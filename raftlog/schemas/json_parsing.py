@@ -1,10 +1,11 @@
-"""Parses many JSON values at once with pyarrow, one of which may be anything.
+"""Parses many JSON values at once with pyarrow, even if some of them are malformed.
 
-pyarrow reads a stream of objects, and would not notice that one value has two of them and the next has none.
-So each value is put into a list of its own: ``{"":[VALUE]}``. Then a value that is not exactly one object
-breaks the syntax or gives another number of items, and row i is always value i.
+pyarrow reads a stream of objects, and would not notice if one value contained two objects and the next
+contained none. Each value is therefore wrapped in its own list: ``{"":[VALUE]}``. A value that is not exactly
+one object then breaks the syntax or gives a list of another length, so row i is always value i.
 
-pyarrow refuses all values if one is wrong. The parser finds out which, and parses the others without them.
+pyarrow rejects the whole input if one value is invalid. The parser finds the invalid values, and parses the
+rest without them.
 """
 
 from __future__ import annotations
@@ -21,19 +22,19 @@ from raftlog.record.arrow import Booleans, Integers, np, pa
 from raftlog.schemas.searching import mark_refused, parts_of
 
 BYTES_MAX: Final = 64 * 1024 * 1024
-"""How much is parsed at once, unless one value is larger."""
+"""The maximum number of bytes that are parsed at once, unless a single value is larger."""
 _WRONG_ROW: Final = re.compile(r" in row (\d+)$")
 _BYTES: Final = pa.large_binary()
 
 
 class JsonParser:
-    """Parses objects.
+    """Parses JSON objects in bulk.
 
     Args:
-        kind: what to read.
-        more_fields: allow other fields, which are left out.
-        finish: converts what was parsed. Where a time has more digits than it has in ``kind``, all times have
-            nanoseconds. Raises pyarrow.ArrowInvalid if an item is wrong.
+        kind: The struct type to parse into.
+        more_fields: Whether to allow unknown fields, which are dropped.
+        finish: Converts the parsed array, and raises pyarrow.ArrowInvalid if an item is invalid. If any
+            timestamp is more precise than ``kind`` allows, it receives all timestamps in nanoseconds.
     """
 
     def __init__(
@@ -50,8 +51,11 @@ class JsonParser:
         ]
 
     def parse(self, values: pa.BinaryArray) -> pa.StructArray:
-        """Parse values, which are bytes without nulls. Null in the result: pyarrow refuses this value or one
-        near it, or it is ``null``."""
+        """Parse values, none of which may be null.
+
+        A row of the result is null if pyarrow rejected that value or one near it, or if the value is JSON's
+        ``null``.
+        """
         column = values.cast(_BYTES)
         parts = []
         left = [(0, len(column))]
@@ -65,7 +69,7 @@ class JsonParser:
         return parts[0] if len(parts) == 1 else pa.concat_arrays(parts)
 
     def _parse(self, values: pa.LargeBinaryArray) -> pa.StructArray:
-        # pyarrow would not say in which row an empty value is
+        # Exclude empty values up front, because pyarrow would not report their row.
         refused = _not_text(values) | (pc.binary_length(values).to_numpy() == 0)
         while True:
             lines = _lines(values, refused)
@@ -75,10 +79,15 @@ class JsonParser:
             mark_refused(partial(self._attempt, lines), refused)
 
     def _attempt(self, lines: _Lines, start: int, end: int) -> pa.StructArray | int | None:
-        """Parse these values. Returns the first wrong one if there is any, or None if it is not known."""
+        """Parse rows ``start`` to ``end - 1``, and return the array.
+
+        On failure, return the index of the first invalid row relative to ``start``, or None if that is
+        unknown.
+        """
         first, last = int(lines.ends[start]), int(lines.ends[end])
         data = lines.data.slice(first, last - first)
-        # one block, so that nothing is cut: newlines within values are only space then
+        # Use a single block, so that pyarrow does not split at newlines. Newlines within values are then only
+        # whitespace.
         whole = pyarrow.json.ReadOptions(use_threads=False, block_size=last - first + 1)
         for options in self._options:
             try:
@@ -98,11 +107,11 @@ class JsonParser:
 
 
 class _Lines(NamedTuple):
-    """All values, each in its list."""
+    """A buffer that holds all values, each wrapped in its own JSON list."""
 
     data: pa.Buffer
     ends: Integers
-    """Where each begins, and where the last one ends."""
+    """The start offset of each value in ``data``, followed by the end offset of the last one."""
 
 
 def _lines(values: pa.LargeBinaryArray, left_out: Booleans) -> _Lines:
@@ -115,7 +124,7 @@ def _lines(values: pa.LargeBinaryArray, left_out: Booleans) -> _Lines:
 
 
 def _not_text(values: pa.LargeBinaryArray) -> Booleans:
-    """Which values are not UTF-8, which pyarrow's parser does not check."""
+    """Return a mask of the values that are not valid UTF-8, which pyarrow's parser does not check."""
     broken = np.zeros(len(values), bool)
     left = [(0, len(values))]
     while left:
@@ -131,7 +140,7 @@ def _not_text(values: pa.LargeBinaryArray) -> Booleans:
 
 
 def with_fine_times(kind: pa.DataType) -> pa.DataType:
-    """The same type, with nanoseconds in timestamps: programs in Go write them."""
+    """Return the type with all timestamps changed to nanosecond precision, which Go programs write."""
     if pa.types.is_timestamp(kind):
         return pa.timestamp("ns", kind.tz)
     if pa.types.is_struct(kind):

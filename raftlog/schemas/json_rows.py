@@ -1,7 +1,7 @@
-"""Decodes JSON values one by one, for those that pyarrow does not take at once, and says what is wrong with
-them.
+"""Decodes JSON values one by one, and explains why an invalid value does not match the schema.
 
-What these functions accept is what a schema means: pyarrow only decides faster.
+This slow path handles the values that pyarrow rejects. It defines what a schema accepts, and the pyarrow path
+is only an optimization.
 """
 
 from __future__ import annotations
@@ -18,31 +18,34 @@ from raftlog.record.arrow import np, pa
 from raftlog.schemas.fields import Field, is_list
 
 Decode: TypeAlias = Callable[[bytes], dict[str, Any]]
-"""Returns what pyarrow makes a struct of. Raises Unfit."""
+"""A function that decodes one JSON value to a dict that pyarrow can convert to a struct, or raises Unfit."""
 
 _LARGEST: Final = {
     bits: float(np.finfo(kind).max) for bits, kind in ((16, np.float16), (32, np.float32), (64, np.float64))
 }
 EXACT_MAX: Final = 2**53
-"""Up to here a double has every integer."""
+"""A double can represent every integer up to this value exactly."""
 FLOAT_EXACT_MAX: Final = 2**24
-"""The same for 32 bits. Below it, a number also fits if its float is printed like it, as 0.1 is."""
+"""A 32-bit float can represent every integer up to this value exactly.
+
+Below it, a number also counts as exact if its float prints the same digits, as 0.1 does.
+"""
 _DIGITS_KEPT: Final = 15
 BOM: Final = b"\xef\xbb\xbf"
-"""Some programs write it at the beginning of a text."""
+"""The UTF-8 byte-order mark, which some programs write at the beginning of a text."""
 _compact: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
 class Unfit(ValueError):
-    """A value does not fit a schema. Its text says why."""
+    """A value does not match its schema. The message says why."""
 
 
 def decode_with(field: Field, more_fields: bool = True) -> Decode:
-    """A function that decodes an object with these fields.
+    """Return a function that decodes one JSON object with the fields of ``field``.
 
     Args:
-        field: of type struct.
-        more_fields: allow other fields, which are left out.
+        field: A field of a struct type.
+        more_fields: Whether to allow unknown fields, which are dropped.
     """
     convert = _struct(field, more_fields)
 
@@ -53,14 +56,14 @@ def decode_with(field: Field, more_fields: bool = True) -> Decode:
 
 
 class _Written(float):
-    """A number with all its digits, of which a double keeps 15."""
+    """A float that remembers the text it was parsed from, because a double keeps only 15 digits."""
 
     __slots__ = ("digits",)
     digits: str
 
 
 def _written(text: str) -> float:
-    """A float whose ``repr`` is this number, or else one that knows its digits."""
+    """Parse a JSON number. If a plain float would lose digits, return a ``_Written`` that keeps them."""
     number = _finite(text)
     if (len(text) <= _DIGITS_KEPT and abs(number) >= float_info.min) or _are_same(repr(number), text):
         return number
@@ -72,7 +75,7 @@ def _written(text: str) -> float:
 def _are_same(one: str, other: str) -> bool:
     try:
         return one == other or Decimal(one) == Decimal(other)
-    except InvalidOperation:  # an exponent with dozens of digits
+    except InvalidOperation:  # Decimal rejects an exponent with dozens of digits.
         return False
 
 
@@ -81,13 +84,14 @@ def _digits(number: float | str) -> str:
 
 
 def load(value: bytes, keeps_digits: bool = False) -> Any:
-    """What a text of JSON means.
+    """Parse one JSON value.
 
     Args:
-        keeps_digits: numbers may become decimals, integers or texts.
+        keeps_digits: Whether to keep all digits of numbers, so that they can become decimals, integers or
+            strings.
 
     Raises:
-        Unfit: it is none.
+        Unfit: The value is not valid JSON.
     """
     if not value:
         raise Unfit("the value is empty")
@@ -101,7 +105,7 @@ def load(value: bytes, keeps_digits: bool = False) -> Any:
         raise Unfit(f"not JSON: {error.msg} at character {error.pos}") from error
     except RecursionError as error:
         raise Unfit("nested too deeply") from error
-    except ValueError as error:  # a number with thousands of digits
+    except ValueError as error:  # Python rejects an integer with thousands of digits.
         raise Unfit(f"not JSON: {error}") from error
 
 
@@ -113,11 +117,14 @@ def _finite(text: str) -> float:
 
 
 _Convert: TypeAlias = Callable[[Any, str], Any]
-"""Converts a value to what pyarrow takes. The second argument is where the value is."""
+"""A function that converts a JSON value to one that pyarrow accepts.
+
+Its second argument is the value's path, for error messages.
+"""
 
 
 def converter(field: Field) -> _Convert:
-    """A function for the values of this field."""
+    """Return a function that validates and converts the values of ``field``."""
     convert = _not_null(field)
 
     def convert_any(value: Any, where: str) -> Any:
@@ -209,7 +216,7 @@ def _integer(value: Any, where: str, kind: pa.DataType) -> int:
 
 
 def _whole(number: float) -> int | None:
-    """The integer that was written in this way, if it is one."""
+    """Return the integer that a JSON number such as 1.0 or 1e3 denotes, or None if it has a fraction."""
     if not number.is_integer():
         return None
     if abs(number) < EXACT_MAX:
@@ -300,7 +307,7 @@ def _timestamp(value: Any, where: str, kind: pa.DataType) -> Any:
     moment = _moment(datetime.fromisoformat)(value, where, kind)
     if kind.unit != "ns":
         return moment
-    zone = "UTC" if moment.tzinfo else None  # datetime has no nanoseconds
+    zone = "UTC" if moment.tzinfo else None  # Parse again with pyarrow, because datetime has no nanoseconds.
     try:
         return pa.scalar(value).cast(pa.timestamp("ns", zone)).value
     except pa.ArrowInvalid as error:
@@ -308,7 +315,7 @@ def _timestamp(value: Any, where: str, kind: pa.DataType) -> Any:
 
 
 def _duration(value: Any, where: str, kind: pa.DataType) -> timedelta:
-    """ISO 8601 allows many forms, which pydantic knows."""
+    """Parse a duration with pydantic, which supports the many forms that ISO 8601 allows."""
     from pydantic import TypeAdapter
 
     try:
@@ -351,7 +358,11 @@ def _named(value: Any) -> str:
 def struct_array(
     rows: Sequence[dict[str, Any] | None], kind: pa.StructType
 ) -> tuple[pa.Array, dict[int, str]]:
-    """Rows as columns, and why some of them have no place there, as in a column that is too small."""
+    """Convert rows to a struct array. Return it, and the reason for each row whose values its columns cannot
+    hold.
+
+    Such rows, for example those with a number that is too large, are null in the array.
+    """
     try:
         return pa.array(rows, kind), {}
     except (pa.ArrowException, OverflowError, TypeError, ValueError):

@@ -1,4 +1,4 @@
-"""Values of JSON as columns, and columns as values of JSON."""
+"""Converts JSON values to columns, and columns to JSON values."""
 
 from __future__ import annotations
 
@@ -21,14 +21,15 @@ from raftlog.schemas.value_schema import Decoded, ValueSchema, take_rows
 
 
 class JsonSchema(ValueSchema):
-    """Objects with these fields.
+    """Decodes and encodes JSON objects with a fixed set of fields.
 
     Args:
-        root: the object.
-        decode_one: decodes what pyarrow does not take, or says why it does not fit.
-        more_fields: allow other fields, which are left out.
-        made_from: a function that makes it, and its arguments, for other processes. None: it can be pickled
-            as it is.
+        root: Describes the top-level object.
+        decode_one: Decodes a single value that pyarrow rejected, or raises an error that says why it is
+            invalid.
+        more_fields: Whether to allow unknown fields, which are dropped.
+        made_from: A function and its arguments that recreate this schema when it is unpickled. With None,
+            ``root`` itself is pickled.
     """
 
     def __init__(
@@ -54,10 +55,10 @@ class JsonSchema(ValueSchema):
 
     @classmethod
     def of_arrow(cls, schema: pa.Schema) -> JsonSchema:
-        """What an Arrow schema says.
+        """Create a JSON schema with the fields of an Arrow schema.
 
         Raises:
-            ConfigError: JSON has nothing for one of its types.
+            ConfigError: JSON cannot represent one of the types.
         """
         return cls(struct_of([field_of(each) for each in schema]))
 
@@ -75,7 +76,7 @@ class JsonSchema(ValueSchema):
         )
 
     def _one_by_one(self, values: pa.BinaryArray, columns: pa.StructArray, rows: Integers) -> Decoded:
-        """The same columns, with these rows decoded one by one."""
+        """Return ``columns`` with the given rows replaced by the results of decoding them one by one."""
         found: list[dict[str, Any] | None] = []
         reasons: dict[int, str] = {}
         for row, value in zip(rows.tolist(), values.take(pa.array(rows)).to_pylist(), strict=True):
@@ -107,10 +108,10 @@ class JsonSchema(ValueSchema):
 
 
 def _converted(array: pa.Array, field: Field) -> pa.Array:
-    """What was parsed, as the column has it.
+    """Convert an array that pyarrow parsed to the field's column type.
 
     Raises:
-        pyarrow.ArrowInvalid: an item has no place there.
+        pyarrow.ArrowInvalid: The column's type cannot hold one of the items.
     """
     kind, kinds = field.type, pa.types
     if kinds.is_struct(kind):
@@ -128,8 +129,9 @@ def _converted(array: pa.Array, field: Field) -> pa.Array:
         moments = pc.binary_join_element_wise("1970-01-01T", array, "").cast(pa.timestamp(kind.unit))
         return moments.cast(kind)
     elif kinds.is_timestamp(kind):
-        return array.cast(kind, safe=False)  # digits that it does not have are cut off
-    elif kinds.is_decimal(kind):  # pyarrow looks at the digits before it adds those after the point
+        return array.cast(kind, safe=False)  # Excess fractional digits are truncated.
+    # Check the range here, because pyarrow checks the precision before it pads a number to the scale.
+    elif kinds.is_decimal(kind):
         largest = pa.scalar(Decimal((0, (9,) * kind.precision, -kind.scale)), kind)
         if pc.any(pc.greater(pc.abs(array), largest)).as_py():
             raise pa.ArrowInvalid(f"a number does not fit into {kind}")
@@ -144,7 +146,9 @@ def _converted(array: pa.Array, field: Field) -> pa.Array:
 
 
 def _are_kept(doubles: pa.Array, floats: pa.Array) -> bool:
-    """Whether all floats certainly say what the doubles were made of."""
+    """Return whether all 32-bit floats are certain to preserve the numbers that the doubles were parsed
+    from.
+    """
     printed = floats.cast(pa.string()).cast(doubles.type)
     is_same = pc.or_(pc.equal(floats.cast(doubles.type), doubles), pc.equal(printed, doubles))
     return not pc.any(pc.invert(pc.and_(is_same, pc.less(pc.abs(doubles), FLOAT_EXACT_MAX)))).as_py()
@@ -155,7 +159,9 @@ def _mask(array: pa.Array) -> pa.BooleanArray | None:
 
 
 def _with_defaults(columns: pa.StructArray, values: pa.BinaryArray, root: Field) -> pa.StructArray:
-    """Fill in the defaults of fields that values lack. Where one may have it as null, null stays."""
+    """Fill in the defaults of fields that are absent from the JSON. If a value may have an explicit null, it
+    stays null.
+    """
     parts: Sequence[pa.Array] | None = None
     for number, field in enumerate(root.children):
         column = columns.field(number)

@@ -1,4 +1,4 @@
-"""Writes columns as texts of JSON, a text for each row, without a Python object for each."""
+"""Encodes each row as a JSON string with vectorized operations, without creating a Python object per row."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ _US_PER_S: Final = 1_000_000
 
 
 def texts_of(array: pa.Array, field: Field) -> pa.LargeStringArray:
-    """The items of a column in JSON. Null becomes ``null``.
+    """Encode each item of a column as JSON. Null becomes ``null``.
 
     Raises:
-        InvalidRecord: JSON has nothing for an item.
+        InvalidRecord: JSON cannot represent one of the items.
     """
     return pc.fill_null(_texts(array, field), "null")
 
 
 def _texts(array: pa.Array, field: Field) -> pa.LargeStringArray:
-    """The same, where null may stay null."""
+    """Encode each item of a column as JSON, but allow null items to remain null."""
     kind, kinds = array.type, pa.types
     if kinds.is_dictionary(kind):
         array = array.cast(kind.value_type)
@@ -63,7 +63,7 @@ def _texts(array: pa.Array, field: Field) -> pa.LargeStringArray:
 
 
 def _plain(array: pa.Array) -> pa.LargeStringArray:
-    """Numbers and times as text that needs no escapes."""
+    """Format decimals, dates, times and durations as strings, which never need escaping."""
     kind, kinds = array.type, pa.types
     if kinds.is_timestamp(kind):
         moments = array.cast(pa.timestamp(kind.unit, None if kind.tz is None else "UTC"))
@@ -90,13 +90,15 @@ def _struct(array: pa.StructArray, field: Field) -> pa.LargeStringArray:
         made = pa.array(["{}"] * len(array), TEXT)
     elif isinstance(pieces[0], str):
         made = _joined("{" + pieces[0][1:], *pieces[1:], "}")
-    else:  # which field is the first differs from row to row
+    else:  # The first field may be omitted in some rows, so strip the leading comma from each row.
         made = _joined("{", pc.utf8_ltrim(_joined(*pieces), ","), "}")
     return pc.if_else(array.is_valid(), made, None) if array.null_count else made
 
 
 def _list(array: pa.Array, items: pa.LargeStringArray, brackets: str) -> pa.LargeStringArray:
-    """Lists of texts, as long as those of an array."""
+    """Group the encoded ``items`` into bracketed JSON lists or objects, with the same lengths as the lists in
+    ``array``.
+    """
     lengths = pc.fill_null(pc.list_value_length(array), 0).cast(pa.int64())
     ends = pa.concat_arrays([pa.array([0], pa.int64()), pc.cumulative_sum(lengths)])
     lists = pa.LargeListArray.from_arrays(ends, items)
@@ -117,7 +119,7 @@ def _as_text(array: pa.Array, field: Field) -> pa.LargeStringArray:
 
 
 def _quoted(texts: pa.LargeStringArray) -> pa.LargeStringArray:
-    """Strings of JSON."""
+    """Escape and quote strings for JSON."""
     found = pc.match_substring_regex(texts, _TO_ESCAPE)
     if pc.any(found).as_py():
         for plain, escaped in _ESCAPES:
@@ -130,7 +132,7 @@ def _quoted(texts: pa.LargeStringArray) -> pa.LargeStringArray:
 
 
 def _checked(texts: pa.Array, field: Field) -> pa.LargeStringArray:
-    """Texts that are JSON already."""
+    """Check that each string is valid JSON, and return the strings unchanged."""
     for text in texts.to_pylist():
         try:
             None if text is None else json.loads(text)

@@ -1,4 +1,6 @@
-"""Typed keys. Unlike values they are one column: a struct, or a text or a number."""
+"""Decodes and encodes typed keys. Unlike a value, a key becomes a single column: a struct, a string or a
+number.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +19,14 @@ _NUMBERS: Final = {
     pa.float32(): ">f",
     pa.float64(): ">d",
 }
-"""As Kafka's serializers write them."""
+"""The big-endian ``struct`` format of each numeric key type, as Kafka's serializers write it."""
 
 
 class PlainSchema(ValueSchema):
-    """Text in UTF-8, or a number with its highest byte first.
+    """A schema for keys that are UTF-8 strings or big-endian numbers.
 
     Raises:
-        ConfigError: the type is neither.
+        ConfigError: The type is neither a string nor a supported numeric type.
     """
 
     is_bare = True
@@ -85,25 +87,27 @@ def _texts(keys: pa.BinaryArray) -> tuple[pa.Array, dict[int, str]]:
 
 @dataclass(frozen=True)
 class Keys:
-    """Turns keys into a column, and back. Null is no key."""
+    """Converts keys to a column, and back. A record without a key is null in the column."""
 
     schema: ValueSchema
 
     @property
     def type(self) -> pa.DataType:
-        """Of the column."""
+        """The Arrow type of the key column."""
         return self.schema.kind.field(0).type if self.schema.is_bare else self.schema.kind
 
     def decode(self, keys: pa.BinaryArray, headers: pa.ListArray | None) -> tuple[pa.Array, dict[int, str]]:
-        """The column, and why some keys do not fit. They are null there."""
+        """Decode keys. Return the column, in which invalid keys are null, and the reason for each invalid
+        row.
+        """
         columns, reasons = decode_present(self.schema, keys, headers)
         return columns.flatten()[0] if self.schema.is_bare else columns, reasons
 
     def encode(self, column: pa.Array) -> pa.LargeBinaryArray:
-        """The keys.
+        """Encode a column as keys.
 
         Raises:
-            InvalidRecord: one does not fit the schema.
+            InvalidRecord: A key does not match the schema.
         """
         try:
             present = column.drop_null().cast(self.type)

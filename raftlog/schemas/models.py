@@ -1,8 +1,8 @@
-"""Schemas from pydantic models.
+"""Derives schemas from pydantic models.
 
 pydantic describes each model to its validator as a tree of plain dictionaries, the *core schema*. This module
-reads which columns and checks that means. Whatever it does not know makes pydantic look at each value itself:
-slower, and never different.
+translates that tree to columns and vectorized checks. If it finds anything that it does not understand,
+pydantic validates each value itself, which is slower but gives the same result.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
 Node: TypeAlias = Mapping[str, Any]
 
 DECIMAL: Final = pa.decimal128(38, 18)
-"""For decimals whose model does not say how many digits they have."""
+"""The column type for decimals whose model does not specify their number of digits."""
 _ABOUT: Final = {"type", "ref", "metadata", "serialization", "strict", "microseconds_precision", "schema"}
-"""What a node may have without another meaning for its values."""
+"""Keys of a core schema node that put no constraint on its values."""
 _HARMLESS: Final = {
     "title",
     "extra_fields_behavior",
@@ -46,7 +46,7 @@ _HARMLESS: Final = {
     "validate_default",
     "validation_error_cause",
 }
-"""Settings of a model that change nothing here."""
+"""Model settings that do not prevent pyarrow from parsing the values in bulk."""
 _BOUNDS: Final[Mapping[str, Callable[..., Any]]] = {
     "ge": pc.greater_equal,
     "gt": pc.greater,
@@ -57,10 +57,10 @@ _UUID: Final = "^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$"
 
 
 def schema_of_model(model: type[BaseModel]) -> JsonSchema:
-    """The columns of a model.
+    """Return the schema whose columns are the fields of a pydantic model.
 
     Raises:
-        ConfigError: the model contains itself, or two fields have one name.
+        ConfigError: The model is recursive, or two of its fields have the same name.
     """
     model.model_rebuild()
     reader = _Reader()
@@ -98,19 +98,21 @@ def _reason(error: Any) -> str:
 
 
 class _Reader:
-    """Reads a core schema."""
+    """Translates a pydantic core schema to fields. Each node type is handled by the method of the same
+    name.
+    """
 
     def __init__(self) -> None:
         self.forbids_more = False
-        """Some model does not allow other fields."""
+        """True if any model in the schema forbids unknown fields."""
         self._named: dict[str, Node] = {}
         self._within: list[str] = []
 
     def field(self, node: Node, where: str) -> Field:
-        """What a node means, without a name.
+        """Return an unnamed field for a core schema node.
 
         Raises:
-            ConfigError: a model contains itself.
+            ConfigError: A model is recursive.
         """
         read = getattr(self, f"_{node['type'].replace('-', '_')}", None)
         if read is None:
@@ -137,7 +139,8 @@ class _Reader:
         if (pattern := node.get("pattern")) is not None:
             try:
                 pc.match_substring_regex(pa.array([""]), pattern)
-            except (pa.ArrowInvalid, TypeError):  # pydantic knows more patterns
+            # pyarrow does not support this pattern, so leave the validation to pydantic.
+            except (pa.ArrowInvalid, TypeError):
                 return Field(type=pa.string(), parsed=None)
             checks.append(lambda array: pc.match_substring_regex(array, pattern))
         changes = {"strip_whitespace", "to_lower", "to_upper"}
@@ -186,7 +189,7 @@ class _Reader:
     def _literal(self, node: Node, where: str) -> Field:
         return replace(_one_of([_value_of(each) for each in node["expected"]]), plain=_value_of)
 
-    # -- what has other values -------------------------------------------------------------------------------
+    # -- containers ------------------------------------------------------------------------------------------
 
     def _nullable(self, node: Node, where: str) -> Field:
         return replace(self.field(node["schema"], where), nullable=True)
@@ -205,7 +208,7 @@ class _Reader:
             TypeError,
             ValueError,
             AttributeError,
-        ):  # pydantic does not check it either
+        ):  # The default has the wrong type, which pydantic allows because it does not validate defaults.
             default = None
         return replace(found, may_default=True, default=default)
 
@@ -279,7 +282,8 @@ class _Reader:
         parsed = True
         for name, each in node["fields"].items():
             key = each.get("validation_alias") or name
-            if not isinstance(key, str):  # several, or a path
+            # The alias is a choice of names or a path, which only pydantic can resolve.
+            if not isinstance(key, str):
                 key, parsed = name, False
             fields.append(replace(self.field(each["schema"], f"{where}.{name}"), name=name, key=key))
         found = struct_of(fields)
@@ -287,7 +291,7 @@ class _Reader:
         parsed_kind = found.parsed if parsed else None
         return replace(found, nullable=False, parsed=parsed_kind, plain=_attributes(changed))
 
-    # -- what wraps another ----------------------------------------------------------------------------------
+    # -- wrappers --------------------------------------------------------------------------------------------
 
     def _definitions(self, node: Node, where: str) -> Field:
         self._named |= {each["ref"]: each for each in node["definitions"]}
@@ -297,7 +301,9 @@ class _Reader:
         return self.field(self._named[node["schema_ref"]], where)
 
     def _checked(self, node: Node, where: str) -> Field:
-        """A function of the user's looks at each value."""
+        """Return the field for a node with a user-defined validator, which forces values to be decoded one by
+        one.
+        """
         return replace(self.field(node["schema"], where), parsed=None)
 
     _function_before = _function_after = _function_wrap = _checked
@@ -319,12 +325,12 @@ def _leaf(
     by_pydantic: set[str],
     harmless: set[str] | None = None,
 ) -> Field:
-    """A value without others in it.
+    """Return the field for a scalar value.
 
     Args:
-        checks: what pyarrow can check.
-        by_pydantic: settings that it cannot.
-        harmless: settings that change nothing, or are checked.
+        checks: The constraints that pyarrow can check in bulk.
+        by_pydantic: The settings that only pydantic can check.
+        harmless: The settings that have no effect, or that ``checks`` already covers.
     """
     known = {
         *_BOUNDS,
@@ -338,7 +344,9 @@ def _leaf(
 
 
 def _limited(found: Field, node: Node, known: set[str]) -> Field:
-    """The same, which pydantic checks if the node has other settings."""
+    """Return the field as non-nullable, and leave its validation to pydantic if the node has settings outside
+    ``known``.
+    """
     more = {name for name, value in node.items() if value is not None} - _ABOUT - known
     return replace(found, parsed=None, nullable=False) if more else replace(found, nullable=False)
 
@@ -405,7 +413,7 @@ def _each(plain: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
 
 def _attributes(changed: list[tuple[str, Callable[[Any], Any]]]) -> Callable[[Any], dict[str, Any]]:
-    """A function that returns the attributes of a model."""
+    """Return a function that converts a model instance to a dict, applying the converters in ``changed``."""
 
     def attributes(given: Any) -> dict[str, Any]:
         found: dict[str, Any] = given.__dict__

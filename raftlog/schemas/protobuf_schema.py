@@ -1,7 +1,7 @@
-"""Values of Protobuf as columns, and columns as values of Protobuf.
+"""Converts Protobuf values to columns, and columns to Protobuf values.
 
-A message never begins with a zero byte. So values are read both as they are, and with the id of a registry's
-schema and the place of the message in it in front (:func:`_without_ids`).
+A Protobuf message never begins with a zero byte. Values can therefore be read both bare and with a registry's
+prefix, which consists of a schema id and the message's index path in that schema (see :func:`_without_ids`).
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ _CONFIG: Final = ptars.PtarsConfig(
     timestamp_unit="us", time_unit="us", duration_unit="us", enum_repr="string", list_value_nullable=True
 )
 _FIRST: Final = b"\0"
-"""The first message of a schema, in short."""
+"""The one-byte short form of the message index path [0], which means the first message in a schema."""
 
 
 class ProtobufSchema(ValueSchema):
-    """Messages of one type.
+    """Decodes and encodes Protobuf messages of one type.
 
     Args:
-        descriptor: the type.
-        schema_id: what is written in front of values, or None.
+        descriptor: The message type.
+        schema_id: The registry id to write in front of each value, or None to write bare messages.
     """
 
     def __init__(self, descriptor: Descriptor, schema_id: int | None = None) -> None:
@@ -94,7 +94,8 @@ class ProtobufSchema(ValueSchema):
         except (ValueError, RuntimeError, TypeError, pa.ArrowException):
             return None
         except BaseException as error:
-            if type(error).__name__ != "PanicException":  # of Rust; there is no module to import it from
+            # A Rust panic is matched by name, because its class cannot be imported.
+            if type(error).__name__ != "PanicException":
                 raise
             return None
         return pa.StructArray.from_arrays(batch.columns, fields=list(batch.schema)).cast(self.kind)
@@ -126,7 +127,9 @@ class ProtobufSchema(ValueSchema):
 
 
 def _without_ids(values: pa.BinaryArray, place: list[int]) -> tuple[pa.BinaryArray, dict[int, str]]:
-    """Values without what registries put in front, and which of them are other messages."""
+    """Strip the registry's prefix from the values. Also return a reason for each row whose prefix is
+    wrong.
+    """
     has_id = begin_with_zero(values)
     if has_id is None:
         return values, {}
@@ -158,7 +161,9 @@ def _without_ids(values: pa.BinaryArray, place: list[int]) -> tuple[pa.BinaryArr
 
 
 def _read_place(value: bytes, at: int) -> tuple[list[int], int]:
-    """The place of a message in its schema, and where the message begins."""
+    """Parse the message index path at byte ``at``. Return it, and the position at which the message
+    begins.
+    """
     place: list[int] = []
     try:
         count, at = read_varint(value, at)
@@ -175,7 +180,7 @@ def _written_place(place: list[int]) -> bytes:
 
 
 def _place_of(descriptor: Descriptor) -> list[int]:
-    """Which message of its file it is, from the outermost in."""
+    """Return a message type's index path within its .proto file, outermost message first."""
     outer = descriptor.containing_type
     among = descriptor.file.message_types_by_name if outer is None else outer.nested_types_by_name
     return [*(_place_of(outer) if outer else ()), list(among).index(descriptor.name)]
@@ -184,7 +189,7 @@ def _place_of(descriptor: Descriptor) -> list[int]:
 def _files(
     file: FileDescriptor, known: dict[str, FileDescriptorProto] | None = None
 ) -> list[FileDescriptorProto]:
-    """A file and what it imports, which comes first."""
+    """Return the descriptors of a .proto file and of all its imports, dependencies first."""
     known = {} if known is None else known
     for each in file.dependencies:
         if each.name not in known:
@@ -203,7 +208,7 @@ def _from_files(files: list[bytes], name: str, schema_id: int | None) -> Protobu
 
 
 def _nullable(kind: pa.DataType) -> pa.DataType:
-    """The same type, in which everything may be null."""
+    """Return the type with all nested fields made nullable."""
     if pa.types.is_struct(kind):
         fields = (kind.field(number) for number in range(kind.num_fields))
         return pa.struct([pa.field(each.name, _nullable(each.type)) for each in fields])

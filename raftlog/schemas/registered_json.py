@@ -1,7 +1,8 @@
-"""JSON whose schema a registry has, as JSON Schema.
+"""Decodes and encodes JSON values whose JSON Schema is in a registry.
 
-Types, ``required`` and the formats of times make the columns. What has no single type, or contains itself,
-becomes a text of JSON. The other keywords are checked where values are written, as serializers do.
+The columns are derived from the types, from ``required`` and from the date and time formats. A field that has
+no single type, or is recursive, becomes JSON text. All other keywords are checked only when values are
+written, as Kafka's serializers do.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ except ImportError as missing:
     ) from missing
 
 PLACES_MAX: Final = 100_000
-"""Fields and types of a schema, with its references written out."""
+"""The maximum number of fields and types in a schema once its references are expanded."""
 _TYPES: Final = {"boolean": pa.bool_(), "integer": pa.int64(), "number": pa.float64(), "string": pa.string()}
 _FORMATS: Final = {"date-time": pa.timestamp("us", "UTC"), "date": pa.date32()}
 _NAMES: Final = {bool: "boolean", int: "integer", float: "number", str: "string", type(None): "null"}
@@ -38,16 +39,16 @@ _ANY: Final = Field(type=pa.string(), parsed=None, is_json=True)
 
 
 class RegisteredJson(JsonSchema):
-    """Objects of a JSON Schema.
+    """Decodes and encodes the objects that a registered JSON Schema describes.
 
     Raises:
-        ConfigError: it describes no objects with properties, or is no schema.
+        ConfigError: The schema is invalid, or does not describe an object with properties.
     """
 
     def __init__(self, registered: Registered) -> None:
         try:
             whole = json.loads(registered.text)
-            # It has no means to retrieve anything, so a reference never leads to a request.
+            # This Registry has no retrieval function, so a ``$ref`` can never cause a network request.
             known: Any = referencing.Registry().with_resources(_resources(registered))
             validator = jsonschema.validators.validator_for(whole, jsonschema.Draft7Validator)
             validator.check_schema(whole)
@@ -87,17 +88,17 @@ def _resources(registered: Registered) -> Iterator[tuple[str, Any]]:
 
 
 class _Columns:
-    """Makes the fields of one schema."""
+    """Translates one JSON Schema to fields, and limits their total number."""
 
     def __init__(self) -> None:
         self._places = 0
 
     def field(self, schema: Any, resolver: Any, within: tuple[int, ...]) -> Field:
-        """The field for a part of it.
+        """Return the field for a subschema.
 
         Args:
-            resolver: finds what its references name.
-            within: the identities of the parts that contain it.
+            resolver: Resolves the subschema's references.
+            within: The ``id()`` of each enclosing subschema, for detecting recursion.
         """
         self._places += 1
         if self._places > PLACES_MAX:
@@ -157,7 +158,7 @@ class _Columns:
 
 
 def _types(schema: dict[str, Any]) -> set[str]:
-    """The types that a schema allows. Empty: it does not say."""
+    """Return the JSON types that a schema allows, or an empty set if it does not restrict them."""
     if "type" in schema:
         return {schema["type"]} if isinstance(schema["type"], str) else set(schema["type"])
     if "enum" in schema or "const" in schema:
@@ -166,7 +167,7 @@ def _types(schema: dict[str, Any]) -> set[str]:
 
 
 def _all_of(parts: list[Field]) -> Field:
-    """The field for values that fit all of these."""
+    """Return the field for values that match all of ``parts``, as with ``allOf``."""
     typed = [each for each in parts if not each.is_json]
     if not typed:
         return parts[0]

@@ -1,6 +1,7 @@
-"""Schemas that a registry has: Confluent's, Karapace, Apicurio and others with the same interface.
+"""Fetches schemas from a schema registry: Confluent's, Karapace, Apicurio or any other with the same API.
 
-The client is that of ``confluent-kafka``, which knows logins, tokens and certificates, and keeps what it got.
+The client comes from ``confluent-kafka``. It supports logins, tokens and certificates, and caches its
+results.
 """
 
 from __future__ import annotations
@@ -26,37 +27,40 @@ T = TypeVar("T")
 
 TIMEOUT_S: Final = 10
 ID_BYTES: Final = 5
-"""A zero and the id, in front of a value."""
+"""The length of the prefix in front of a value: a zero byte and the 4-byte schema id."""
 GUID_BYTES: Final = 17
-"""A one and the GUID, in a header."""
+"""The length of a schema reference in a header: a byte with the value 1 and the schema's 16-byte GUID."""
 MISSES_MAX: Final = 20
 MISS_S: Final = 60.0
-"""Writers choose what their values name. So a process asks for at most :data:`MISSES_MAX` schemas in vain
-within this time, and for each of them once."""
+"""How long a failed schema lookup is remembered.
+
+Producers can put arbitrary ids in their values. Within this time, a process therefore makes at most
+:data:`MISSES_MAX` failed lookups, and only one per id.
+"""
 _NOT_LOGGED_IN: Final = 401
 _FORBIDDEN: Final = 403
 _NOT_FOUND: Final = (400, 404, 422)
-"""The first and the last say that there can be no such thing."""
+"""The HTTP statuses for a missing schema. 400 and 422 mean that the id or name cannot be valid."""
 _ID_MAX: Final = 2**31 - 1
 _SETTINGS: Final = {"timeout": TIMEOUT_S, "max.retries": 2, "cache.latest.ttl.sec": 0}
-"""Without the last one the client keeps its first answer for ever."""
+"""Default client settings. Without a TTL of 0, the client would cache a subject's latest schema forever."""
 _URL: Final = re.compile(r"\s*(?P<scheme>https?://|mock://)((?P<login>[^/?#]*)@)?(?P<place>[^@]*)")
 _LOGIN: Final = "basic.auth.user.info"
 _SECRET_SETTING: Final = re.compile(r"password|secret|token|user\.info")
 
 Key: TypeAlias = int | UUID
-"""By which a value names its schema."""
+"""The id or GUID by which a value refers to its schema."""
 
 
 class Registered(NamedTuple):
-    """A schema of a registry."""
+    """A schema that was fetched from a registry."""
 
     id: int | None
     kind: str
-    """AVRO, PROTOBUF or JSON."""
+    """The schema type: AVRO, PROTOBUF or JSON."""
     text: str
     references: tuple[Registered, ...]
-    """Schemas that it uses, each with the name that it has there."""
+    """The schemas that this one refers to. The ``name`` of each is the name that the reference uses."""
     name: str = ""
 
 
@@ -66,18 +70,19 @@ class UnknownSchema(ConfigError):
 
 @dataclass(frozen=True)
 class Registry:
-    """A registry, as ``schema=`` of :func:`raftlog.read_topic` and others. Values are Avro, JSON or Protobuf.
+    """A schema registry, for use as ``schema=`` in :func:`raftlog.read_topic` and related functions.
 
-    Their columns are the fields of the subject's latest schema. Values of earlier ones are converted to it.
+    The values may be Avro, JSON or Protobuf. The columns are the fields of the subject's latest schema, and
+    values written with earlier schemas are converted to it.
 
     Args:
-        url: where it is, such as ``http://user:password@registry:8081``; several are separated by commas.
-            In a password, write ``%2F``, ``%3F``, ``%23`` and ``%2C`` for ``/``, ``?``, ``#`` and a comma.
-            Errors do not show the login.
-        subject: the name of the schema there. None: the topic's name and ``-value``, or ``-key``.
-        message: for Protobuf, the generated class of the messages.
-        settings: more settings of confluent-kafka's ``SchemaRegistryClient``, such as ``ssl.ca.location``,
-            or the login as ``basic.auth.user.info``.
+        url: The registry's URL, such as ``http://user:password@registry:8081``. Separate several URLs with
+            commas. In a password, write ``%2F``, ``%3F``, ``%23`` and ``%2C`` for ``/``, ``?``, ``#`` and a
+            comma. Error messages do not show the credentials.
+        subject: The registry subject. The default is the topic's name followed by ``-value`` or ``-key``.
+        message: For Protobuf, the generated message class.
+        settings: Further settings for confluent-kafka's ``SchemaRegistryClient``, such as
+            ``ssl.ca.location``, or the credentials as ``basic.auth.user.info``.
     """
 
     url: str
@@ -89,7 +94,7 @@ class Registry:
         return f"Registry({shown_address(self.url)!r})"
 
     def connection(self) -> Connection:
-        """The connection of this process."""
+        """Return this process's cached connection to the registry."""
         return _connection(os.getpid(), self.url, tuple(sorted(dict(self.settings).items())))
 
 
@@ -99,10 +104,10 @@ def _connection(process: int, url: str, settings: tuple[tuple[str, Any], ...]) -
 
 
 class Connection:
-    """Asks a registry.
+    """A caching client for a schema registry.
 
     Args:
-        clock: in seconds.
+        clock: Returns the time in seconds.
     """
 
     def __init__(
@@ -120,22 +125,23 @@ class Connection:
         self._clock = clock
         self._known: dict[Key, Registered] = {}
         self._misses: dict[Key, tuple[float, str]] = {}
-        """When a schema was asked for in vain, and what came of it."""
+        """The time and the error message of each recent failed lookup, by schema id."""
         try:
             self._client = SchemaRegistryClient.new_client(_SETTINGS | _with_login_apart(url, settings))
         except (ValueError, TypeError, OSError) as error:
             raise ConfigError(f"registry {self._where}: {self._said(error)}") from None
 
     def latest(self, subject: str) -> Registered:
-        """The newest schema of a subject, which the registry is asked for at each call."""
+        """Fetch the newest schema of a subject. The result is never cached."""
         found = self._ask(f"subject {subject!r}", lambda: self._client.get_latest_version(subject))
         return self._registered(found.schema, found.schema_id)
 
     def named(self, keys: Iterable[Key], subject: str) -> dict[Key, Registered | str]:
-        """The schemas that values name, or why there are none.
+        """Return the schema for each id in ``keys``, or a string that says why it is unavailable.
 
-        What may not be asked for now (:data:`MISS_S`) is looked for among the versions of the subject. So
-        nobody makes those unknown, by naming others or by naming them before they exist.
+        If the limit on failed lookups (see :data:`MISS_S`) prevents a direct lookup, the id is searched among
+        the subject's versions instead. A producer therefore cannot hide those versions by sending unknown
+        ids, or by sending an id before its schema is registered.
         """
         now = self._clock()
         misses = {key: miss for key, miss in self._misses.copy().items() if now - miss[0] < MISS_S}
@@ -172,13 +178,19 @@ class Connection:
         except PermissionDenied as error:
             if error.status != _FORBIDDEN:
                 raise
-            raise UnknownSchema(error.message) from None  # one of others, which any writer can name
+            # Any producer can name a schema that this login may not read, so treat it as unknown instead of
+            # failing.
+            raise UnknownSchema(error.message) from None
 
     def _learn_versions(self, subject: str) -> None:
-        """Also those that are marked as deleted, whose values stay readable. The client keeps each."""
+        """Load all versions of a subject into the cache, including soft-deleted ones, whose values remain
+        readable.
+
+        The client caches each version, so repeated calls are cheap.
+        """
         client, what = self._client, f"subject {subject!r}"
         for version in self._ask(what, lambda: client.get_versions(subject, deleted=True)):
-            with suppress(UnknownSchema):  # it has gone since
+            with suppress(UnknownSchema):  # The version may have been deleted since it was listed.
                 one = self._ask(what, partial(client.get_version, subject, version, deleted=True))
                 schema = self._registered(one.schema, one.schema_id)
                 if one.schema_id is not None:
@@ -195,11 +207,14 @@ class Connection:
         return Registered(number, schema.schema_type or "AVRO", schema.schema_str, tuple(references), name)
 
     def _ask(self, what: str, ask: Callable[[], T], may_lack_path: bool = False) -> T:
-        """Call the client. Only the registry's own word counts as "there is none": a code such as 40403. A
-        proxy that has no registry behind it for a moment answers 404 too.
+        """Call the registry client, and translate its errors to raftlog's.
+
+        A schema counts as missing only if the registry itself says so, with an error code such as 40403. A
+        bare 404 may come from a proxy whose registry is briefly down.
 
         Args:
-            may_lack_path: not every registry has such a path, so its code may be the bare status.
+            may_lack_path: True if some registries do not implement this endpoint, in which case an error code
+                equal to the HTTP status also counts as missing.
         """
         from confluent_kafka.schema_registry.error import SchemaRegistryError
 
@@ -226,7 +241,7 @@ class Connection:
             ) from None
 
     def _said(self, error: object) -> str:
-        """What the library or the registry says, without secrets."""
+        """Return the text of an error from the client or the registry, with secrets redacted."""
         text = shown_error(error, self._url)
         for secret in self._secrets:
             text = text.replace(secret, "…")
@@ -234,11 +249,13 @@ class Connection:
 
 
 def _with_login_apart(url: str, settings: dict[str, Any]) -> dict[str, Any]:
-    """The client's settings, in which the login of the first URL is no part of it: its HTTP library logs
-    URLs. It uses that login for all of them.
+    """Return the client's settings, with the credentials moved out of the URLs, because its HTTP library logs
+    URLs.
+
+    The credentials of the first URL are used for all of them.
 
     Raises:
-        ValueError: the client would take a part of a password for a host or a path.
+        ValueError: A URL is malformed, so the client could mistake part of a password for a host or a path.
     """
     parts = [_URL.fullmatch(each) for each in url.split(",")]
     urls = [each for each in parts if each is not None]
@@ -248,7 +265,8 @@ def _with_login_apart(url: str, settings: dict[str, Any]) -> dict[str, Any]:
             "in the login, and %40 for @ behind it"
         )
     login = urls[0]["login"]
-    if login is None or _LOGIN in settings:  # the client refuses two logins
+    # If both are given, pass them on unchanged: the client rejects two logins.
+    if login is None or _LOGIN in settings:
         return {"url": url} | settings
     user, _, password = login.partition(":")
     places = ",".join(each["scheme"] + each["place"] for each in urls)
@@ -256,7 +274,10 @@ def _with_login_apart(url: str, settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def key_of(name: bytes) -> Key | None:
-    """What the beginning of a value or its header names: a zero and an id, or a one and a GUID."""
+    """Parse the schema reference in a value's prefix or header: byte 0 and an id, or byte 1 and a GUID.
+
+    Return None if it is neither.
+    """
     if len(name) >= ID_BYTES and name[0] == 0:
         return int.from_bytes(name[1:ID_BYTES], "big")
     if len(name) >= GUID_BYTES and name[0] == 1:

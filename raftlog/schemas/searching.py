@@ -1,4 +1,4 @@
-"""Finds the wrong rows among many, with a decoder that refuses all if one is wrong."""
+"""Locates the invalid rows in a batch, given a decoder that rejects the whole batch if any row is invalid."""
 
 from __future__ import annotations
 
@@ -8,19 +8,24 @@ from typing import Any, Final, TypeAlias
 from raftlog.record.arrow import Booleans, np, pa
 
 FEW: Final = 64
-"""To look at so many rows one by one takes no longer than to find the wrong ones among them."""
+"""Ranges of up to this many rows are not subdivided, because decoding them one by one is just as fast."""
 DENSE: Final = 4
-"""If there are fewer rows between two wrong ones, the next :data:`FEW` are not searched."""
+"""If two invalid rows are closer than this, the next :data:`FEW` rows are marked without being searched."""
 PARTS: Final = 8
 
 Attempt: TypeAlias = Callable[[int, int], Any]
-"""Decodes rows ``start`` to ``end - 1``. Returns an array, or the first wrong row counted from ``start``, or
-None if some row is wrong."""
+"""A function that decodes rows ``start`` to ``end - 1``, and returns an array on success.
+
+On failure, it returns the index of the first invalid row relative to ``start``, or None if that is unknown.
+"""
 
 
 def mark_refused(attempt: Attempt, refused: Booleans) -> None:
-    """Mark the rows that a decoder refuses, and maybe some near them. Something is marked in any case:
-    perhaps rows are only wrong together."""
+    """Set ``refused`` to true for the rows that the decoder rejects, and possibly for some of their
+    neighbours.
+
+    If the search finds no new row, all rows are marked, because they may be invalid only in combination.
+    """
     before = int(refused.sum())
     left = [(0, len(refused))]
     while left:
@@ -44,6 +49,8 @@ def mark_refused(attempt: Attempt, refused: Booleans) -> None:
 
 
 def parts_of(start: int, end: int) -> list[tuple[int, int]]:
-    """The same rows in parts, the last one first."""
+    """Split a range of rows into up to ``PARTS`` ranges, in reverse order so that they can be pushed on a
+    stack.
+    """
     step = -(-(end - start) // PARTS)
     return [(at, min(at + step, end)) for at in reversed(range(start, end, step))]

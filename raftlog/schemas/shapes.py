@@ -1,10 +1,10 @@
-"""What JSON values without a schema have been so far: their fields, and the kinds of values in each.
+"""Summarizes JSON values that have no schema: which fields they have, and which types occur in each field.
 
-A shape only grows, and it is the same in whatever order and in whatever portions the values come, except for
-the order of the fields. Null and ``[]`` add nothing.
+Such a summary is called a *shape*. A shape only grows. Apart from the order of its fields, it does not depend
+on the order or the batching of the values. Null and ``[]`` add no type to it.
 
-Most values add nothing either. msgspec tells that quickly, with a type that takes just what the shape has
-already, and only the others are looked at.
+Most values add nothing new either. msgspec detects that quickly, using a type that accepts exactly what the
+shape already covers, so only the remaining values are examined in Python.
 """
 
 from __future__ import annotations
@@ -21,31 +21,35 @@ import msgspec
 from raftlog.schemas.json_rows import EXACT_MAX, Unfit, load
 
 NAMES_MAX: Final = 200
-"""An object with more names has data as its names, such as ids of customers."""
+"""An object with more distinct keys than this is treated as a map, whose keys are data such as customer
+ids.
+"""
 FIELDS_MAX: Final = 2_000
 DEPTH_MAX: Final = 50
 INT32_MAX: Final = 2**31 - 1
 INT64_MAX: Final = 2**63 - 1
 _HALF: Final = re.compile(r"[\ud800-\udfff]")
 _ESCAPED: Final = re.compile(r'["\\\x00-\x1f]')
-"""msgspec has no fields with these in their names."""
+"""Matches the characters that msgspec does not allow in field names."""
 
 
 @dataclass(slots=True)
 class Shape:
-    """What the values at one place were."""
+    """A summary of the JSON values that were seen at one path."""
 
     kinds: set[type] = field(default_factory=set)
-    """Beside float, int may be missing."""
+    """The Python types of the values seen. If float is present, int may be missing even though integers
+    occurred.
+    """
     largest: int = INT32_MAX
-    """Of integers, without their sign: at most INT32_MAX, EXACT_MAX, or else INT64_MAX."""
+    """An upper bound on the absolute value of the integers seen: INT32_MAX, EXACT_MAX or INT64_MAX."""
     names: dict[str, Shape] = field(default_factory=dict)
     any_name: Shape | None = None
-    """In the place of ``names``, if these were too many."""
+    """The combined shape of all values in the objects. It replaces ``names`` once there are too many keys."""
     items: Shape | None = None
 
     def add(self, value: Any) -> None:
-        """Take note of a value."""
+        """Extend the shape to cover a JSON value."""
         if value is None:
             return
         self.kinds.add(type(value))
@@ -60,7 +64,9 @@ class Shape:
             self.largest = EXACT_MAX if abs(value) <= EXACT_MAX else INT64_MAX
 
     def merge(self, other: Shape) -> None:
-        """Take note of all that another one has. They share nothing afterwards."""
+        """Extend the shape to cover everything that ``other`` covers. The two share no mutable state
+        afterwards.
+        """
         self.kinds |= other.kinds
         self.largest = max(self.largest, other.largest)
         if other.any_name is not None:
@@ -72,7 +78,7 @@ class Shape:
             self.items.merge(other.items)
 
     def of_all_names(self) -> Shape:
-        """What the values in objects were, whatever their names."""
+        """Return the combined shape of all values in the objects, regardless of their keys."""
         merged = Shape()
         for each in [self.any_name] if self.any_name else self.names.values():
             merged.merge(each)
@@ -93,17 +99,17 @@ class Shape:
 
 @dataclass(slots=True)
 class Objects:
-    """What whole values were."""
+    """A summary of the top-level JSON objects seen so far."""
 
     fields: dict[str, Shape] = field(default_factory=dict)
-    """At most :data:`FIELDS_MAX`."""
+    """The shape of each top-level field, for at most :data:`FIELDS_MAX` fields."""
     has_any: bool = False
-    """Some value was an object."""
+    """True if at least one value was a usable JSON object."""
     refusal: str | None = None
-    """Why the first value that has no say in the fields has none."""
+    """The reason why the first value that was excluded from the summary was excluded, if there was one."""
 
     def learn(self, values: Iterable[bytes]) -> None:
-        """Take note of these values."""
+        """Extend the summary to cover these encoded JSON values."""
         is_known, misses = self._decoder(), 0
         for value in values:
             try:
@@ -111,11 +117,15 @@ class Objects:
             except (msgspec.DecodeError, UnicodeDecodeError):
                 self._add(value)
                 misses += 1
-                if misses.bit_count() == 1:  # a decoder costs more than a value
+                # Rebuild the decoder only after 1, 2, 4, 8, … misses, because that costs more than examining
+                # a value.
+                if misses.bit_count() == 1:
                     is_known = self._decoder()
 
     def merge(self, other: Objects) -> None:
-        """Take note of all that others were. They share nothing afterwards."""
+        """Extend the summary to cover everything that ``other`` covers. The two share no mutable state
+        afterwards.
+        """
         self.has_any |= other.has_any
         self.refusal = self.refusal or other.refusal
         for name, each in other.fields.items():
@@ -139,7 +149,9 @@ class Objects:
 
 
 def _check(value: Any) -> None:
-    """Raise Unfit if there can be no columns for a value. It has no say in those of the others then."""
+    """Raise Unfit if a value cannot be represented as columns. Such a value is excluded from schema
+    inference.
+    """
     if not isinstance(value, dict):
         raise Unfit("it is no object")
     if len(value) > FIELDS_MAX:
@@ -156,9 +168,10 @@ def _check(value: Any) -> None:
 
 
 def _known(shape: Shape) -> Any:
-    """A type of msgspec for values that add nothing to a shape."""
+    """Return a msgspec type that accepts only the values that ``shape`` already covers."""
     kinds: list[Any] = [each for each in (bool, float, str) if each in shape.kinds]
-    if shape.kinds & {int, float}:  # float alone would take integers of any size
+    # Bound the integers explicitly, because float alone would accept integers of any size.
+    if shape.kinds & {int, float}:
         kinds.append(Annotated[int, msgspec.Meta(ge=-shape.largest, le=shape.largest)])
     if shape.items is not None:
         kinds.append(list[_known(shape.items)])  # type: ignore[misc]

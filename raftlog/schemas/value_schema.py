@@ -1,4 +1,4 @@
-"""What every kind of schema can do, and what it needs for that."""
+"""The interface that every kind of schema implements, and helpers for implementing it."""
 
 from __future__ import annotations
 
@@ -10,47 +10,53 @@ from raftlog.record.arrow import Booleans, Integers, np, pa
 
 
 class Decoded(NamedTuple):
-    """Values as columns."""
+    """The result of decoding values into columns."""
 
     columns: pa.StructArray
     reasons: dict[int, str]
-    """Why rows do not fit. They are null in the columns."""
+    """The reason why each invalid row does not match the schema, by row number. Those rows are null in
+    ``columns``.
+    """
 
 
 class ValueSchema(ABC):
-    """Turns the values of records into columns, and columns into values."""
+    """Converts record values to columns, and columns to record values."""
 
     kind: pa.StructType
-    """The columns."""
+    """The Arrow struct type whose fields are the columns."""
     required: frozenset[str] = frozenset()
-    """Fields that are never null. So a row without any of them has no value at all."""
+    """The fields that must not be null. If there are any, a row whose fields are all null stands for a
+    tombstone.
+    """
     defaults: Mapping[str, pa.Scalar] = {}
-    """What fields are where there is no column for them, if not null."""
+    """The default value of each field that has one, which is used when the rows have no column for the
+    field.
+    """
 
     reads_headers: bool = False
-    """A header may say what a value is."""
+    """True if decoding needs the record headers, because a header may hold the schema id."""
     is_bare: bool = False
-    """What is encoded is the only field itself, as keys often are."""
+    """True if the encoded data is a single bare value instead of a record, as is common for keys."""
 
     @abstractmethod
     def decode(self, values: pa.BinaryArray, headers: pa.ListArray | None = None) -> Decoded:
-        """Decode values, which are bytes without nulls.
+        """Decode a binary array of values, none of which may be null.
 
         Args:
-            headers: of each record, if :attr:`reads_headers`.
+            headers: The headers of each record. They are needed only if :attr:`reads_headers` is set.
         """
 
     @abstractmethod
     def encode(self, columns: pa.StructArray) -> pa.LargeBinaryArray:
-        """Encode rows of :attr:`kind`, none of which is null.
+        """Encode rows of type :attr:`kind`, none of which may be null.
 
         Raises:
-            InvalidRecord: a row does not fit the schema.
+            InvalidRecord: A row does not match the schema.
         """
 
 
 def decode_present(schema: ValueSchema, values: pa.BinaryArray, headers: pa.ListArray | None) -> Decoded:
-    """Decode values of which some may be null. They stay null."""
+    """Decode values that may include nulls. The nulls remain null."""
     headers = headers if schema.reads_headers else None
     if not values.null_count:
         return schema.decode(values, headers)
@@ -63,10 +69,12 @@ def decode_present(schema: ValueSchema, values: pa.BinaryArray, headers: pa.List
 
 
 def spread(array: pa.Array, present: Booleans) -> pa.Array:
-    """The items of an array in these places, and null in the others."""
+    """Place the items of ``array`` at the positions where ``present`` is true, with null at all other
+    positions.
+    """
     return array if present.all() else array.take(pa.array(np.cumsum(present) - 1, mask=~present))
 
 
 def take_rows(array: pa.Array, rows: Integers) -> pa.Array:
-    """These rows of an array, in this order."""
+    """Return the given rows of an array, in the given order."""
     return array.take(pa.array(rows))
