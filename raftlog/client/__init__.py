@@ -1,17 +1,18 @@
-"""The client: producers, consumers and administration, and how they find the cluster.
+"""The client library: producers, consumers, administration and cluster discovery.
 
-Its core is asynchronous and runs on one event loop. It reaches the outside only through the ``Runtime`` that
-it is given (network, wall clock, random numbers), so tests run it in virtual time. Two interfaces use it: the
-blocking one (``log``, ``sync``), whose handles share one I/O thread per process, and ``raftlog.aio``, on the
-user's own loop.
+The core is asynchronous and runs on one event loop. It reaches the outside world only through the ``Runtime``
+that it is given (network, wall clock, random numbers), so tests can run it in virtual time. Two interfaces
+are built on the core: the blocking one (``log``, ``sync``), whose handles share one I/O thread per process,
+and ``raftlog.aio``, which runs on the user's own loop. A *handle* is an object that a ``Log`` creates, such
+as a producer or a consumer.
 
-Imports run downwards only::
+Each module or package imports only from those to its right::
 
     connect > log > processing > sync, aio > producer, consumer > cluster
               log, processing > admin > consumer
 
-``raftlog.actors`` is imported when a function needs it, so the client works without Ray.
+``raftlog.actors`` is imported only inside the functions that need it, so the client works without Ray.
 
-Begin with ``cluster``. Then follow a record: ``producer`` on its way to the brokers, ``consumer`` on its way
-back.
+Start reading at ``cluster``. Then follow a record through ``producer`` to the brokers, and back through
+``consumer``.
 """

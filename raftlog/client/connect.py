@@ -1,7 +1,7 @@
-"""``raftlog.start``, ``connect`` and ``shutdown``: start a cluster on Ray, or find one there or elsewhere.
+"""Implements ``raftlog.start``, ``connect`` and ``shutdown``, which start, find and stop a cluster.
 
-Ray and ``raftlog.actors`` are imported when one of these functions is called, but not to connect with
-``servers``.
+Ray and ``raftlog.actors`` are imported only when one of these functions is called. Connecting with
+``servers`` does not import them at all.
 """
 
 from __future__ import annotations
@@ -42,16 +42,19 @@ _lock = threading.Lock()
 _given: WeakSet[Log] = WeakSet()
 """The Logs that ``start`` and ``connect`` have returned to programs in the Ray cluster."""
 _logs: dict[tuple[int, str], Log] = {}
-"""(process id, cluster's name) -> the Log that ``log_of`` returns."""
+"""The shared Logs that ``log_of`` returns, keyed by (process id, cluster name)."""
 _keepers: dict[tuple[int, str], Log] = {}
-"""The same key -> the Log from which ``connect`` makes others without asking Ray, until one is closed."""
+"""Template Logs, keyed by (process id, cluster name). ``connect`` derives new Logs from a template without
+querying Ray, until one of those Logs is closed.
+"""
 _found_on: dict[tuple[int, str], str | None] = {}
-"""The same key -> the address of the Ray cluster where it was found. The process may use another one by
-now."""
+"""The address of the Ray cluster on which each cluster was found, keyed by (process id, cluster name). The
+process may have switched to another Ray cluster since then.
+"""
 
 
 def start(options: StartOptions) -> Log:
-    """See :func:`raftlog.start`."""
+    """Start a cluster on Ray and return a Log for it. See :func:`raftlog.start`."""
     _check_options(options)
     _check_environment("start", options.name)
     from raftlog.actors import launch
@@ -64,7 +67,7 @@ def start(options: StartOptions) -> Log:
 
 
 def _check_options(options: StartOptions) -> None:
-    """Refuse what is wrong before Ray is started, and warn of what has another effect than it seems to."""
+    """Reject invalid options before Ray is started, and warn about options that are probably mistakes."""
     if options.tls not in (None, "auto"):
         raise ConfigError(f"tls={options.tls!r}: there is only 'auto'")
     name: object = options.name
@@ -82,7 +85,8 @@ def _check_options(options: StartOptions) -> None:
 
 
 def _check_environment(call: str, name: str) -> None:
-    """Say so if ``connect`` would use another cluster than the one that this call works on.
+    """Warn or fail if the environment makes ``connect`` use a different cluster from the one ``call`` acts
+    on.
 
     Raises:
         ConfigError: RAFTLOG_SERVERS is set.
@@ -106,7 +110,10 @@ def _check_environment(call: str, name: str) -> None:
 def connect(
     name: str | None = None, timeout: float = 30.0, transport: Transport | None = None, *login: Any
 ) -> Log:
-    """See :func:`raftlog.connect`; ``login`` is what follows in :func:`find_as_user`."""
+    """Connect to a running cluster. See :func:`raftlog.connect`.
+
+    ``login`` holds the remaining positional arguments of :func:`find_as_user`.
+    """
     bootstrap = find_as_user(name, timeout, transport, *login)
     if bootstrap is not None:
         return Log(bootstrap)
@@ -133,8 +140,10 @@ def connect(
 
 
 def _is_outdated(keeper: Log) -> bool:
-    """Whether the cluster is elsewhere now, or another one has been founded under its name. Ray is asked only
-    if this process has no connection to it."""
+    """Return whether the cached cluster has moved, or has been replaced by a new cluster of the same name.
+
+    Ray is queried only if this process has no open connection to the cluster.
+    """
     from raftlog.actors import launch
 
     with _lock:
@@ -143,7 +152,7 @@ def _is_outdated(keeper: Log) -> bool:
         return False
     try:
         found = launch.find(keeper.name, _LOOK_S)
-    except NotRunning:  # then its handles wait for it
+    except NotRunning:  # keep the cached Log: its handles wait for the cluster to come back
         return False
     return (found.cluster_id, found.addresses) != (keeper.cluster_id, keeper.bootstrap.addresses)
 
@@ -158,11 +167,13 @@ def find_as_user(
     token: str | Callable[[], str] | None = None,
     ca_file: str | Path | None = None,
 ) -> Bootstrap | None:
-    """How a user reaches the cluster. None: neither the arguments nor the environment name a user, so the
-    caller is a program in the Ray cluster.
+    """Find the cluster as an external user, verify the login, and return how to reach the cluster.
+
+    Return None if neither the arguments nor the environment specify servers or credentials. The caller is
+    then treated as a trusted program inside the Ray cluster.
 
     Raises:
-        ConfigError, AuthenticationFailed, ConnectionLost, RequestTimeout: see :func:`raftlog.connect`.
+        ConfigError, AuthenticationFailed, ConnectionLost, RequestTimeout: See :func:`raftlog.connect`.
     """
     if check_timeout(timeout) is None:
         raise ConfigError("timeout=None: how many seconds may it take to find the cluster?")
@@ -202,7 +213,7 @@ def find_as_user(
 
 
 def warn_of_unused_name(name: str | None, environment: Environment) -> None:
-    """Whoever names a cluster may have forgotten that RAFTLOG_SERVERS decides."""
+    """Warn if the caller named a cluster that will be ignored because RAFTLOG_SERVERS takes precedence."""
     if environment.servers and name not in (None, "default", environment.cluster):
         logger.warning(
             "cluster %r is not looked for: RAFTLOG_SERVERS names the one at %s",
@@ -212,8 +223,10 @@ def warn_of_unused_name(name: str | None, environment: Environment) -> None:
 
 
 def _hashable(token: Any) -> Any:
-    """A token that can be part of a dict's key. An object that is called for tokens may not be hashable, but
-    its method is."""
+    """Return the token in a form that can be part of a dict key.
+
+    A callable object that provides tokens may be unhashable, but its bound ``__call__`` method is hashable.
+    """
     return token if isinstance(token, Hashable) else token.__call__
 
 
@@ -231,11 +244,11 @@ def _read_authority(ca_file: str | Path | None) -> bytes | None:
 
 
 async def reach(bootstrap: Bootstrap, timeout: float) -> str:
-    """Connect to any broker at these addresses, and log in. Returns the id of its cluster.
+    """Connect and log in to any of the bootstrap brokers, and return the cluster id.
 
     Raises:
-        ConnectionLost, RequestTimeout: none answers.
-        AuthenticationFailed, IncompatibleVersion: the cluster refuses this client.
+        ConnectionLost, RequestTimeout: No broker responds.
+        AuthenticationFailed, IncompatibleVersion: The cluster rejects this client.
     """
     runtime = replace(real_runtime(), network=network_for(bootstrap))
     connections = Connections(runtime, bootstrap, process_client_id(), None, lambda: None)
@@ -247,10 +260,10 @@ async def reach(bootstrap: Bootstrap, timeout: float) -> str:
 
 
 async def settle(cluster: ClusterClient, timeout: float) -> None:
-    """Connect to any broker, which decides between streams and actors if the transport is "auto".
+    """Resolve the "auto" transport to streams or actor calls, by connecting to any broker.
 
     Raises:
-        ConnectionLost: no broker can be reached in either way.
+        ConnectionLost: No broker can be reached with either transport.
     """
     if transport_of(cluster.runtime.network) == "auto":
         await cluster.metadata([], timeout=timeout)
@@ -260,8 +273,8 @@ def find(name: str, timeout: float, transport: Transport | None = None) -> Boots
     """Find a running cluster through Ray.
 
     Raises:
-        NotRunning: no cluster of that name is running.
-        ConfigError: there is no such transport.
+        NotRunning: No cluster of that name is running.
+        ConfigError: ``transport`` is not a valid transport.
     """
     from raftlog.actors import launch
 
@@ -279,7 +292,7 @@ def find(name: str, timeout: float, transport: Transport | None = None) -> Boots
 
 
 def shutdown(name: str = "default", force: bool = False) -> None:
-    """See :func:`raftlog.shutdown`."""
+    """Stop a cluster and close this process's Logs for it. See :func:`raftlog.shutdown`."""
     _check_environment("shutdown", name)
     from raftlog.actors import launch
 
@@ -296,7 +309,7 @@ def shutdown(name: str = "default", force: bool = False) -> None:
 
 
 def _found(bootstrap: Bootstrap) -> Log:
-    """A new Log of a cluster that was just found on the present Ray cluster."""
+    """Cache a cluster that was just found on the current Ray cluster, and return a new Log for it."""
     from raftlog.actors import launch
 
     key, address = (os.getpid(), bootstrap.name), launch.ray_address()
@@ -309,7 +322,7 @@ def _found(bootstrap: Bootstrap) -> Log:
 
 
 def _give(keeper: Log) -> Log:
-    """A new Log for the caller alone, which ``shutdown`` closes too."""
+    """Create a private Log for the caller, and register it so that ``shutdown`` closes it."""
     log = keeper._another()
     with _lock:
         _given.add(log)
@@ -317,7 +330,7 @@ def _give(keeper: Log) -> Log:
 
 
 def log_of(bootstrap: Bootstrap) -> Log:
-    """The Log of that cluster which raftlog's own tasks share in this process."""
+    """Return the Log for this cluster that raftlog's internal tasks share within this process."""
     key = os.getpid(), bootstrap.name
     with _lock:
         present = _logs.get(key)
@@ -333,7 +346,7 @@ def log_of(bootstrap: Bootstrap) -> Log:
 
 def _after_fork_in_child() -> None:
     global _lock
-    _lock = threading.Lock()  # another thread may have held it
+    _lock = threading.Lock()  # another thread may have held the lock at the time of the fork
 
 
 if hasattr(os, "register_at_fork"):

@@ -1,8 +1,9 @@
-"""What ``data``, ``schemas``, ``serve`` and ``console`` may use of the inside of the client.
+"""The client internals that the packages ``data``, ``schemas``, ``serve`` and ``console`` may use.
 
-These packages stand around the client. They import the public API, ``client.admin``, ``record``, ``archive``
-and this module, and touch no private name of a ``Log`` or a producer. So whoever changes the rest of
-``client``, ``net`` or ``state`` has to keep only these names working. They are no public API.
+These packages are built on top of the client. They import only the public API, ``client.admin``, ``record``,
+``archive`` and this module, and they never touch private attributes of a ``Log`` or a producer. A change to
+the rest of ``client``, ``net`` or ``state`` therefore only has to keep the names in this module working.
+These names are not part of the public API.
 """
 
 from __future__ import annotations
@@ -95,26 +96,29 @@ __all__ = [  # noqa: RUF022 - by subject
 
 
 def client_of(log: Log) -> ProcessClient:
-    """The connections of a Log in this process (``.cluster``), and the thread that runs them (``.io``).
+    """Return a Log's client in this process: its connections (``.cluster``) and their I/O thread (``.io``).
 
     Raises:
-        Closed: the Log is closed.
+        Closed: The Log is closed.
     """
     return log._connected()
 
 
 def cluster_of(log: aio.Log) -> ClusterClient:
-    """The connections of a Log on the running event loop. Raises as :func:`client_of`."""
+    """Return an async Log's cluster client on the running event loop. Raise Closed if the Log is closed."""
     return log._connected()
 
 
 def send_encoded(producer: Producer, topic: str, partition: int | None, batch: bytes, records: int) -> None:
-    """Send a batch that is encoded already. ``partition`` None: to any. Raises as ``Producer.send_batch``."""
+    """Send an already encoded batch. If ``partition`` is None, the producer chooses a partition.
+
+    Raises the same errors as ``Producer.send_batch``.
+    """
     producer._send_encoded(topic, partition, batch, records)
 
 
 def send_offsets(log: Log, producer: Producer, group: str, offsets: Mapping[Any, int]) -> None:
-    """Add offsets of a group without members to the producer's open transaction."""
+    """Add offset commits to the producer's open transaction, for a group that has no members."""
     client = client_of(log)
     client.io.call(check_topics(client.cluster, offsets, LOOKUP_TIMEOUT_S))
     positions = {name: (offset, UNKNOWN_TERM) for name, offset in offsets.items()}
@@ -122,7 +126,7 @@ def send_offsets(log: Log, producer: Producer, group: str, offsets: Mapping[Any,
 
 
 def identity_of(producer: Producer) -> Identity:
-    """The id and epoch with which a producer writes its open transaction."""
+    """Return the producer id and epoch of the producer's open transaction."""
     return producer._manager._identity
 
 
@@ -130,7 +134,7 @@ def wait_for_markers(log: Log, topic: str, identity: Identity, timeout: float) -
     """Wait until no partition of a topic has an open transaction of this producer.
 
     Raises:
-        RaftlogError: that is not known after ``timeout`` seconds.
+        RaftlogError: This could not be confirmed within ``timeout`` seconds.
     """
     client = client_of(log)
     cluster = client.cluster

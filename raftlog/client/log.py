@@ -64,24 +64,27 @@ T = TypeVar("T")
 
 
 class Log(BlockingMethods):
-    """A cluster. Made by :func:`raftlog.connect` and :func:`raftlog.start`.
+    """A blocking client for one cluster, as returned by :func:`raftlog.connect` and :func:`raftlog.start`.
 
-    Thread-safe. Its pickle holds the cluster's name and addresses, and each process that uses it makes its
-    own connections, also after a fork. So pass it to Ray tasks and actors, and create producers and consumers
-    there.
+    A Log is thread-safe and can be pickled. The pickle holds the cluster's name and addresses, and each
+    process opens its own connections, even after a fork. You can therefore pass a Log to Ray tasks and
+    actors, and create producers and consumers there.
 
     Args:
-        bootstrap: how to reach the cluster.
+        bootstrap: How to reach the cluster.
     """
 
     def __init__(self, bootstrap: Bootstrap) -> None:
         self._bootstrap = bootstrap
         self._closed = False
         self._clients: dict[int, ProcessClient] = {}
-        """Process id -> its client, made at the first use. No lock guards it: a signal handler may use this
-        Log while the thread that it interrupted is here."""
+        """The client of each process, keyed by process id and created on first use. No lock guards this dict,
+        because a signal handler may use the Log while the interrupted thread would be holding the lock.
+        """
         self._keeper: Log | None = None
-        """Gets this Log's connections if it is dropped without being closed; see :meth:`_another`."""
+        """The Log that inherits this Log's connections if it is garbage-collected without being closed. See
+        :meth:`_another`.
+        """
 
     @property
     def name(self) -> str:
@@ -90,18 +93,21 @@ class Log(BlockingMethods):
 
     @property
     def cluster_id(self) -> str:
-        """The cluster's id, the same for as long as its data lives."""
+        """The cluster's id, which stays the same for as long as the cluster's data exists."""
         return self._bootstrap.cluster_id
 
     @property
     def bootstrap(self) -> Bootstrap:
-        """How to reach the cluster."""
+        """The addresses and credentials with which the cluster is reached."""
         return self._bootstrap
 
     @property
     def transport(self) -> str:
-        """How this process reaches the brokers: "streams" or "actor". After unpickling or a fork it can be
-        "auto" until the first connection has shown which of them works."""
+        """The transport by which this process reaches the brokers: "streams" or "actor".
+
+        After unpickling or a fork, the value can be "auto" until the first connection shows which transport
+        works.
+        """
         return transport_of(self._connected().cluster.runtime.network)
 
     @property
@@ -119,13 +125,13 @@ class Log(BlockingMethods):
 
     @explains(ProducerSettings)
     def producer(self, **settings: Unpack[ProducerSettings]) -> Producer:
-        """Create a producer. Use it in a ``with``, which flushes and closes it.
+        """Create a producer. Use it in a ``with`` block, which flushes and closes it on exit.
 
         Args:
-            settings: see below. Kafka's dotted names work too, as in ``log.producer(**{"linger.ms": 0})``.
+            settings: See below. Kafka's dotted names work too, as in ``log.producer(**{"linger.ms": 0})``.
 
         Raises:
-            ConfigError: settings are unknown, out of range, or contradict each other.
+            ConfigError: Settings are unknown, out of range, or contradict each other.
         """
         # imported here because programs that only list topics need neither the record codec nor pydantic
         from raftlog.client.sync.producer import Producer
@@ -141,19 +147,22 @@ class Log(BlockingMethods):
     def consumer(
         self, *topics: str | Iterable[str], **settings: Unpack[ConsumerSettings[ReadT]]
     ) -> Consumer[ReadT]:
-        """Create a consumer. It reads all partitions of ``topics``, also those that are added later, or its
-        group's share of them (``group=``), or the partitions in ``assign=``.
+        """Create a consumer.
 
-        A group goes on where it has committed. It commits only what :meth:`Consumer.commit` is called for,
-        unless there is ``auto_commit=True``: then it commits what was processed.
+        By default the consumer reads all partitions of ``topics``, including those that are added later. With
+        ``group=`` it reads its share of them, and with ``assign=`` it reads only the given partitions.
+
+        A group resumes at its committed offsets. Offsets are committed only when you call
+        :meth:`Consumer.commit`, unless you set ``auto_commit=True``, which commits processed records
+        automatically.
 
         Args:
-            topics: names, or lists of them.
-            settings: see below; ``assign`` is a list of (topic, partition).
+            topics: Topic names, or lists of them.
+            settings: See below. ``assign`` is a list of (topic, partition) pairs.
 
         Raises:
-            ConfigError: settings are unknown, out of range, or contradict each other.
-            UnknownTopic, UnknownPartition: there is no such topic or partition.
+            ConfigError: Settings are unknown, out of range, or contradict each other.
+            UnknownTopic, UnknownPartition: The topic or partition does not exist.
         """
         from raftlog.client.sync.consumer import Consumer
         from raftlog.config import ConsumerConfig
@@ -175,40 +184,42 @@ class Log(BlockingMethods):
         until: Literal["end"] | None = None,
         **settings: Unpack[ProcessSettings],
     ) -> Processing:
-        """Consume, transform, produce and commit in a loop. It begins at once, in the background.
+        """Start a background loop that consumes, transforms, produces and commits.
 
-        ``fn(record)`` returns the outputs for a record: None, bytes (a value; the key is the record's), an
-        ``Output``, or several of these. If it raises, it is called again, up to ``retries`` times. Then the
-        record goes to a topic of dead letters, with headers ``dead.*`` that say why; with
-        ``on_error="raise"`` the worker ends there instead. If it returns anything else, such as a text, the
-        worker ends at that record, and ``wait()`` raises InvalidRecord.
+        ``fn(record)`` returns the outputs for a record: None, bytes (a value, which keeps the input record's
+        key), an ``Output``, or several of these. If ``fn`` raises, it is called again, up to ``retries``
+        times. The record then goes to a dead-letter topic, with ``dead.*`` headers that give the reason. With
+        ``on_error="raise"`` the worker stops at that record instead. If ``fn`` returns anything else, such as
+        a string, the worker stops at that record and ``wait()`` raises InvalidRecord.
 
-        With ``semantics="exactly-once"``, the default, a transaction commits outputs, dead letters and the
-        group's positions together. So readers of committed records see each result exactly once, whichever
-        process fails and whenever. "at-least-once" commits the positions after the outputs are written,
-        "at-most-once" before ``fn`` is called, and calls it again only if ``retries`` is set.
+        With ``semantics="exactly-once"``, the default, one transaction commits the outputs, the dead letters
+        and the group's offsets together. Readers of committed records therefore see each result exactly once,
+        no matter which process fails or when. "at-least-once" commits the offsets after the outputs are
+        written. "at-most-once" commits them before ``fn`` is called, and retries ``fn`` only if ``retries``
+        is set.
 
-        With ``order="none"`` the workers share records instead of partitions, as those of a :meth:`queue` do:
-        there may be more workers than partitions, and no record waits behind a slow one. With ``order="key"``
-        one record of a key is processed at a time, in their order. If ``fn`` sets ``record.result``,
-        :meth:`Queue.result` returns it.
+        With ``order="none"`` the workers share records instead of partitions, like the workers of a
+        :meth:`queue`. There can then be more workers than partitions, and no record waits behind a slow one.
+        With ``order="key"`` the records of each key are processed one at a time, in order. If ``fn`` sets
+        ``record.result``, :meth:`Queue.result` returns that value.
 
         Args:
-            source: a topic, or several.
-            sink: the topic for outputs that name none. None: every output names its topic.
-            group: the consumer group. All workers of the group share the source's partitions.
-            fn: called with one :class:`raftlog.Record` at a time, on a thread of its own.
-            workers: 1: one worker in this process. More: so many Ray actors, to which ``fn`` is pickled.
-            until: "end": stop when the records that are there now are processed. Each worker stops when its
-                share is done, which is at once if there are no partitions left for it. None: go on until
-                stopped.
-            settings: see below.
+            source: The topic or topics to read.
+            sink: The default topic for outputs. If it is None, every output must name its topic.
+            group: The consumer group. All workers of the group share the source's partitions.
+            fn: Called with one :class:`raftlog.Record` at a time, on a dedicated thread.
+            workers: The number of workers. A single worker runs in this process. Several workers run as Ray
+                actors, so ``fn`` must be picklable.
+            until: Pass "end" to stop once the records that exist now are processed. Each worker stops when
+                its share is done, or immediately if it gets no partitions. With None the workers run until
+                they are stopped.
+            settings: See below.
 
         Returns:
-            A handle with ``wait()``, ``stop()`` and ``stats``. Leaving its ``with`` stops the workers.
+            A handle with ``wait()``, ``stop()`` and ``stats``. Leaving its ``with`` block stops the workers.
 
         Raises:
-            ConfigError: settings are unknown, out of range, or contradict each other.
+            ConfigError: Settings are unknown, out of range, or contradict each other.
         """
         from raftlog.client.processing.process_loop import describe_work
 
@@ -235,8 +246,11 @@ class Log(BlockingMethods):
 
     @explains(QueueSettings)
     def queue(self, topic: str, **settings: Unpack[QueueSettings[ReadT]]) -> Queue[ReadT]:
-        """Use a topic as a queue of tasks: each record goes to one worker, until it is done. Any producer can
-        fill it, and any number of workers can take from it, whatever the number of partitions::
+        """Use a topic as a task queue, in which each record is delivered to one worker at a time until it is
+        done.
+
+        Any producer can add tasks, and any number of workers can take them, regardless of the number of
+        partitions::
 
             queue = log.queue("videos")
             task_id = queue.put(b"cat.mp4")
@@ -246,12 +260,12 @@ class Log(BlockingMethods):
             queue.result(task_id)               # from any process
 
         Args:
-            topic: must exist.
-            settings: see below.
+            topic: The name of an existing topic.
+            settings: See below.
 
         Raises:
-            ConfigError: settings are unknown or out of range.
-            UnknownTopic: there is no such topic.
+            ConfigError: Settings are unknown or out of range.
+            UnknownTopic: The topic does not exist.
         """
         from raftlog.config import QueueConfig
 
@@ -269,26 +283,27 @@ class Log(BlockingMethods):
     def table(
         self, topic: str, *, value_deserializer: Any = None, key_serde: Serde[Any] | None = None
     ) -> Table:
-        """Show a topic as a read-only mapping of key to newest value, which follows the topic::
+        """Return a read-only mapping from each key of a topic to its newest value, which stays up to date::
 
             prices = log.table("prices", value_deserializer=raftlog.serde.json)
             prices[b"tea"]
 
-        Made for compacted topics (``cleanup_policy="compact"``), and works with all. In a topic with
-        retention, a table that has run for long may have keys whose records were removed since.
+        Tables are designed for compacted topics (``cleanup_policy="compact"``), but work with any topic. If
+        the topic has retention, a long-running table may still contain keys whose records have been deleted.
 
-        All keys and newest values are in memory, once in each process that uses the table. Nothing is loaded
+        Each process that uses the table holds all keys and their newest values in memory. Nothing is loaded
         before the first use.
 
         Args:
-            topic: its name.
-            value_deserializer: as for :meth:`consumer`. It is called for each lookup. None: values are bytes.
-            key_serde: an object with ``serialize`` and ``deserialize``, such as ``raftlog.serde.string``. It
-                has to make the same bytes of a key as the producers. None: keys are bytes.
+            topic: The topic's name.
+            value_deserializer: As for :meth:`consumer`, but called on each lookup. If it is None, values are
+                bytes.
+            key_serde: An object with ``serialize`` and ``deserialize``, such as ``raftlog.serde.string``. It
+                must serialize a key to the same bytes as the producers do. If it is None, keys are bytes.
 
         Raises:
-            UnknownTopic: there is no such topic.
-            ConfigError: an argument is something else.
+            UnknownTopic: The topic does not exist.
+            ConfigError: An argument has the wrong type.
         """
         from raftlog.client.sync.table import Table
 
@@ -299,27 +314,30 @@ class Log(BlockingMethods):
     def run(
         self, name: str, serde: Serde[ValueT] | None = None, *, retention_ms: Span | None = RETENTION_MS
     ) -> Run[ValueT]:
-        """Begin a program of several steps, or go on where an earlier one has stopped::
+        """Start a durable multi-step run, or resume it where an earlier program stopped::
 
             with log.run("nightly-2026-12-22") as run:
                 rows = run.step("load", load, day)
                 run.step("report", report, rows)
 
-        The result of a finished step is kept in the run's topic, ``raftlog.runs.`` and its name, and the next
-        program that opens the run gets it without doing the step again. One program has a run at a time: the
-        newest, and steps of others do not count any more.
+        The result of each finished step is stored in the run's topic, whose name is ``raftlog.runs.``
+        followed by the run's name. The next program that opens the run gets the stored result instead of
+        repeating the step. Only the program that opened the run most recently owns it, and steps of earlier
+        programs are no longer recorded.
 
         Args:
-            name: of the run, 1 to 200 characters.
-            serde: of the steps' results, such as ``raftlog.serde.pydantic(Report)``. None: JSON. They have to
-                be smaller than the topic's ``max_message_bytes``, so keep large ones in files.
-            retention_ms: all results go when no program has had the run open for this long: 30 days, or from
-                a minute. None: they stay. A run keeps the value with which it was begun.
+            name: The run's name, 1 to 200 characters long.
+            serde: Serializes the steps' results, for example ``raftlog.serde.pydantic(Report)``. The default
+                is JSON. Results must be smaller than the topic's ``max_message_bytes``, so keep large ones in
+                files.
+            retention_ms: All results are deleted once no program has had the run open for this time. The
+                default is 30 days and the minimum is one minute. None keeps them forever. A run keeps the
+                value with which it was first started.
 
         Raises:
-            ConfigError: that is no name, or no retention.
-            PermissionDenied: the user may not create, read, write or delete that topic, or write with the
-                transactional id, ``raftlog.runs/`` and the name.
+            ConfigError: The name or the retention is invalid.
+            PermissionDenied: The user is not allowed to create, read, write or delete the run's topic, or to
+                use its transactional id, which is ``raftlog.runs/`` followed by the run's name.
         """
         from raftlog.client.runs.blocking import Run
         from raftlog.serde import json
@@ -340,15 +358,16 @@ class Log(BlockingMethods):
         limit: int = 100,
         after: str | None = None,
     ) -> list[TaskDetails]:
-        """List the tasks of a queue that have not ended, by partition and the oldest first. This reads the
-        topic from the oldest of them on, until it has enough.
+        """List the unfinished tasks of a queue, by partition and oldest first.
+
+        This method reads the topic from the oldest unfinished task until it has found enough tasks.
 
         Args:
-            topic: the queue's.
-            group: of its workers.
-            state: only those that are "waiting", "delayed" or "running".
-            limit: at most so many.
-            after: the id of the last one of an earlier list.
+            topic: The queue's topic.
+            group: The group of the queue's workers.
+            state: List only the tasks in this state: "waiting", "delayed" or "running".
+            limit: The maximum number of tasks to return.
+            after: To get the next page, the id of the last task of the previous page.
 
         Raises:
             ConfigError, UnknownTopic, UnknownQueue, ConnectionLost, RequestTimeout.
@@ -358,13 +377,13 @@ class Log(BlockingMethods):
     def describe_task(
         self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
     ) -> TaskDetails:
-        """Describe any task: its record and its state, and its progress, result or dead letter.
+        """Describe a task: its record and state, and its progress, result or dead letter.
 
         Args:
-            topic: the queue's.
-            task_id: as ``put`` has returned it.
-            group: of the queue's workers.
-            source: as for :meth:`dead_letters`.
+            topic: The queue's topic.
+            task_id: The id that ``put`` returned.
+            group: The group of the queue's workers.
+            source: The dead-letter topic, as for :meth:`dead_letters`.
 
         Raises:
             UnknownTask, UnknownTopic, UnknownQueue, ConnectionLost, RequestTimeout.
@@ -372,20 +391,25 @@ class Log(BlockingMethods):
         return self._call(self._tasks(topic, group, source).one(task_id))
 
     def retry_task(self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None) -> str:
-        """Put a task that has ended again, and return the id of the new one. If it has failed, this retries
-        its dead letter, which can be done once; otherwise each call puts one. As :meth:`describe_task`.
+        """Enqueue a finished task again, and return the id of the new task.
+
+        If the task failed, this retries its dead letter, which is possible only once. Otherwise each call
+        enqueues another copy. The arguments are those of :meth:`describe_task`.
 
         Raises:
-            ConfigError: it has not ended.
-            UnknownTask: there is no such task, or its record or its dead letter is gone.
+            ConfigError: The task has not finished.
+            UnknownTask: The task does not exist, or its record or dead letter is gone.
         """
         return self._call(self._tasks(topic, group, source).retry(task_id))
 
     def remove_task(
         self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
     ) -> bool:
-        """Cancel a task that has not ended, or remove the dead letter of one that has failed. Returns False
-        if there was neither to do. As :meth:`describe_task`."""
+        """Cancel an unfinished task, or remove the dead letter of a failed task.
+
+        Return False if there was nothing to cancel or remove. The arguments are those of
+        :meth:`describe_task`.
+        """
         return self._call(self._tasks(topic, group, source).remove(task_id))
 
     def _tasks(self, topic: str, group: str, source: str | None) -> TaskAdmin:
@@ -398,13 +422,13 @@ class Log(BlockingMethods):
     def dead_letters(
         self, topic: str, *, source: str | None = None, limit: int = 100, after: str | None = None
     ) -> list[DeadLetter]:
-        """List a queue's dead letters, the oldest first, without those that were retried or removed.
+        """List a queue's dead letters, oldest first, excluding those that were retried or removed.
 
         Args:
-            topic: the queue's.
-            source: the topic of its dead letters, if that is not the queue's name with ``.dead``.
-            limit: at most so many.
-            after: the id of the last one of an earlier list.
+            topic: The queue's topic.
+            source: The dead-letter topic. The default is the queue's name followed by ``.dead``.
+            limit: The maximum number of dead letters to return.
+            after: To get the next page, the id of the last dead letter of the previous page.
 
         Raises:
             ConfigError, UnknownTopic, ConnectionLost, RequestTimeout.
@@ -412,10 +436,10 @@ class Log(BlockingMethods):
         return self._call(self._letters(topic, source).some(limit, after))
 
     def describe_dead_letter(self, topic: str, letter: str, *, source: str | None = None) -> DeadLetter:
-        """Describe the one of :meth:`dead_letters` that has the id ``letter``.
+        """Describe the dead letter whose id is ``letter``. See :meth:`dead_letters`.
 
         Raises:
-            UnknownTask: there is none, or it was retried or removed.
+            UnknownTask: The dead letter does not exist, or was retried or removed.
             ConfigError, UnknownTopic, ConnectionLost, RequestTimeout.
         """
         return self._call(self._letters(topic, source).one(letter))
@@ -423,18 +447,21 @@ class Log(BlockingMethods):
     def retry_dead_letters(
         self, topic: str, letters: Letters, *, source: str | None = None
     ) -> list[LetterOutcome]:
-        """Put dead letters back into their queue as new tasks, which are due at once and have all their
-        attempts. Each is put once, however many try that at a time. After an error or an interrupt, a letter
-        is either a task or still dead.
+        """Put dead letters back into their queue as new tasks, which are due immediately and start with no
+        failed attempts.
+
+        Each dead letter is enqueued only once, even if several callers retry it concurrently. The move is
+        atomic: after an error or an interrupt, each dead letter has either become a task or is still a dead
+        letter.
 
         Args:
-            topic: the queue's.
-            letters: their ids, or "all".
-            source: as for :meth:`dead_letters`.
+            topic: The queue's topic.
+            letters: The ids of the dead letters, or "all".
+            source: The dead-letter topic, as for :meth:`dead_letters`.
 
         Returns:
-            For each letter the id of its ``task``, or a ``refusal``: it is not dead, or the topic does not
-            take it.
+            One outcome per dead letter, with either the id of the new ``task`` or a ``refusal``. A refusal
+            means that the record is no longer a dead letter, or that the topic rejected it.
 
         Raises:
             ConfigError, UnknownTopic, NeedsUpgrade, ConnectionLost, RequestTimeout.
@@ -444,8 +471,10 @@ class Log(BlockingMethods):
     def remove_dead_letters(
         self, topic: str, letters: Letters, *, source: str | None = None
     ) -> list[LetterOutcome]:
-        """Give dead letters up. Their records stay in their topic until its retention removes them.
-        Otherwise as :meth:`retry_dead_letters`."""
+        """Discard dead letters. Their records stay in the dead-letter topic until retention deletes them.
+
+        The arguments, result and errors are those of :meth:`retry_dead_letters`.
+        """
         return self._call(self._letters(topic, source).finish(letters, retry=False))
 
     def _letters(self, topic: str, source: str | None) -> DeadLetterAdmin:
@@ -456,11 +485,12 @@ class Log(BlockingMethods):
     # -- closing ---------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Flush and close this process's producers of this Log, close its consumers, and then the
-        connections. Closing twice does nothing. Other Logs of the cluster go on.
+        """Flush and close this Log's producers in this process, then close its consumers and its connections.
+
+        Closing twice does nothing. Other Logs for the same cluster are not affected.
 
         Raises:
-            DeliveryFailed: a producer could not deliver all records. The others are flushed all the same.
+            DeliveryFailed: A producer could not deliver all records. The other producers are still flushed.
         """
         self._closed = True
         pid = os.getpid()
@@ -468,11 +498,11 @@ class Log(BlockingMethods):
         try:
             if client is not None:
                 client.close()
-                self._clients.pop(pid, None)  # last, so that an interrupted caller can close again
+                self._clients.pop(pid, None)  # done last, so that close() can be repeated after an interrupt
         finally:
             keeper, self._keeper = self._keeper, None
             if keeper is not None:
-                keeper.close()  # only connections that no Log has
+                keeper.close()  # closes only the spare connections that no Log is using
 
     def __enter__(self) -> Self:
         return self
@@ -484,7 +514,7 @@ class Log(BlockingMethods):
             self.close()
 
     def __del__(self) -> None:
-        self._closed = True  # a keeper may be collected together with its Logs, and before them
+        self._closed = True  # the garbage collector may finalise a keeper Log before the Logs derived from it
         pid = os.getpid()
         client = getattr(self, "_clients", {}).pop(pid, None)
         if client is None:
@@ -494,9 +524,12 @@ class Log(BlockingMethods):
             client.close_soon()
 
     def _another(self) -> Log:
-        """Make a Log that shares nothing with others. It takes over the connections of one that was dropped,
-        so that tasks which each call ``connect`` and close nothing connect once. This Log only keeps them
-        meanwhile, and is not used itself."""
+        """Create an independent Log for the same cluster, reusing the connections of a garbage-collected one.
+
+        Ray tasks that each call ``connect`` and never close the Log therefore connect only once per process.
+        This Log (the keeper) only holds the spare connections in between, and is never used for requests
+        itself.
+        """
         log, pid = Log(self._bootstrap), os.getpid()
         log._keeper = self
         client = self._clients.pop(pid, None)
@@ -510,15 +543,15 @@ class Log(BlockingMethods):
         pid = os.getpid()
         client = self._clients.get(pid)
         if client is None:
-            # where two threads make one at the same time, the second is dropped and has connected to nothing
+            # If two threads race here, the loser's client is dropped before it has opened any connection.
             client = self._clients.setdefault(pid, ProcessClient(self._bootstrap))
-            if self.closed:  # by another thread or a signal handler, meanwhile
+            if self.closed:  # another thread or a signal handler closed the Log in the meantime
                 self.close()
                 raise Closed("the Log is closed")
         return client
 
     def _has_connections(self) -> bool:
-        """Whether this process is connected to a broker now."""
+        """Return whether this Log currently has an open connection to a broker in this process."""
         client = self._clients.get(os.getpid())
         links = () if client is None else list(client.cluster.connections.links.values())
         return any(link.open() for link in links)

@@ -1,6 +1,7 @@
-"""The settings of handles as editors, type checkers and ``help()`` see them.
+"""Typed descriptions of producer, consumer, process and queue settings, for editors, type checkers and
+``help()``.
 
-Importing this takes no time. The models in :mod:`raftlog.config` check the values.
+This module is cheap to import. The values are validated by the models in :mod:`raftlog.config`.
 """
 
 from __future__ import annotations
@@ -19,8 +20,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def explains(settings: type[Any]) -> Callable[[F], F]:
-    """Decorate a method that takes these settings: its documentation lists them, and so does its signature,
-    by which IPython and Jupyter complete them."""
+    """Return a decorator that adds these settings to a method's docstring and signature.
+
+    IPython and Jupyter use the signature for autocompletion.
+    """
     text = inspect.getdoc(settings) or ""
     named = [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=ast.literal_eval(default))

@@ -1,6 +1,8 @@
-"""Administration of topics, consumer groups, transactions and users, and the health of a cluster.
+"""Administration of topics, consumer groups, transactions and users, and cluster health checks.
 
-Begin with ``topics``: its methods are those of ``raftlog.aio.Log``. Those of ``raftlog.Log`` are made of them
-(``blocking``). ``descriptions`` has what ``describe_*`` return, and ``health`` decides from it whether a
-cluster is well.
+Start reading at ``topics``, whose async methods ``raftlog.aio.Log`` inherits. The blocking methods of
+``raftlog.Log`` are generated from the async ones (see ``blocking``). ``descriptions`` defines the results of
+the ``describe_*`` methods, and ``health`` uses them to decide whether a cluster is healthy.
+
+A *cut* is a consistent snapshot of the whole cluster in the archive (an object store).
 """

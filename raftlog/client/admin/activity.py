@@ -1,6 +1,6 @@
-"""What goes on in each topic: how fast it grows, and how far behind its groups are.
+"""Reports the activity of each topic: its write rate, and the lag of the groups that read it.
 
-Each broker is asked a few times in all, however many topics there are.
+Each broker receives only a few requests, regardless of the number of topics.
 """
 
 from __future__ import annotations
@@ -29,28 +29,29 @@ from raftlog.net.rpc import READ_UNCOMMITTED
 from raftlog.record.gap import offsets_between
 
 RATE_S: Final = 60
-"""Over how many seconds the rate is the mean."""
+"""The write rate is averaged over this many seconds."""
 
 
 class TopicActivity(msgspec.Struct, frozen=True):
-    """What goes on in one topic. None: the brokers did not answer in time."""
+    """The write rate and the readers of one topic. A field is None if the brokers did not respond in time."""
 
     topic: TopicDescription
     records_per_s: float | None
-    """Of the last minute, by the records' timestamps."""
+    """The average write rate over the last minute, according to the records' timestamps."""
     readers: list[Reader] | None
-    """The groups that read it, first those that are furthest behind."""
+    """The groups that read the topic, sorted by descending lag."""
 
 
 def activity_of(log: Connects, timeout: float) -> list[TopicActivity]:
-    """Describe all topics and what goes on in them, sorted by name.
+    """Describe all topics and their activity, sorted by name.
 
     Args:
-        log: the cluster.
-        timeout: seconds, for the topics and again for the rest.
+        log: The Log of the cluster.
+        timeout: The timeout in seconds. It applies once to listing the topics, and again to fetching the
+            rates and groups.
 
     Raises:
-        ConnectionLost, RequestTimeout: no broker answers.
+        ConnectionLost, RequestTimeout: No broker responds.
     """
     client = log._connected()
     return client.io.call(_describe(client.cluster, timeout))
@@ -85,7 +86,7 @@ async def _readers(
 async def _rates(
     cluster: ClusterClient, topics: Sequence[TopicDescription], timeout: float
 ) -> dict[str, float]:
-    """Topic -> records per second, without topics of which a leader does not answer."""
+    """Return the records per second of each topic, omitting topics that have an unresponsive leader."""
     since_ms = cluster.runtime.wall_ms() - RATE_S * 1000
     views: dict[PartitionView, PartitionDescription] = {}
     rates: dict[str, float] = {}
@@ -94,7 +95,7 @@ async def _rates(
             continue
         try:
             known = await cluster.topic(topic.name, timeout=timeout)
-        except RaftlogError:  # it was just deleted
+        except RaftlogError:  # the topic was just deleted
             continue
         rates[topic.name] = 0.0
         views |= {partition_of(known, each.index): each for each in topic.partitions if each.records}

@@ -1,5 +1,7 @@
-"""Administration of consumer groups: list, describe and delete groups, commit and reset their offsets. All of
-it is asynchronous and runs on the cluster client's loop."""
+"""Administration of consumer groups: list, describe and delete groups, and commit and reset their offsets.
+
+All methods are asynchronous and run on the cluster client's event loop.
+"""
 
 from __future__ import annotations
 
@@ -74,12 +76,13 @@ ResetTo: TypeAlias = Literal["earliest", "latest"] | datetime | int | Mapping[Pa
 
 
 MARKERS_MAX = 100
-"""If a group is at most so many offsets behind, it is checked whether only transaction markers are left to
-read."""
+"""If a group lags by at most this many offsets, the client checks whether they hold only transaction markers,
+which do not count as lag.
+"""
 
 
 Span: TypeAlias = tuple[TopicPartition, int, int]
-"""The offsets of a partition from the first number up to the second."""
+"""An offset range in a partition: (partition, start offset, exclusive end offset)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,10 +93,10 @@ class EmptyGroupCommitter:
     group: str
 
     async def call(self, make: CommitRequest, *, timeout: float) -> None:
-        """Send a request to the group's coordinator.
+        """Build a request with ``make`` and send it to the group's coordinator.
 
         Raises:
-            GroupNotEmpty: the group has members, and only they may commit.
+            GroupNotEmpty: The group has members, and only they may commit.
             ConnectionLost, RequestTimeout, and other errors of the request.
         """
         view = await coordinator(self.cluster, GROUPS_TOPIC, self.group, timeout=timeout)
@@ -102,19 +105,19 @@ class EmptyGroupCommitter:
 
 
 async def check_topics(cluster: ClusterClient, offsets: object, timeout: float) -> None:
-    """Raise UnknownTopic if these are the offsets of a Dataset whose topic was deleted since."""
+    """Raise UnknownTopic if ``offsets`` came from a Ray Dataset whose topic has since been deleted."""
     for name, topic_id in getattr(offsets, "topic_ids", {}).items():
         await cluster.same_topic(name, topic_id, timeout=timeout)
 
 
 class GroupMethods(ClusterMethods):
-    """What a Log can do with consumer groups."""
+    """The methods of a Log that administer consumer groups."""
 
     async def groups(self) -> list[str]:
-        """Names of all consumer groups, in order: those with members, and those with committed offsets."""
+        """Return the sorted names of all consumer groups that have members or committed offsets."""
         answer = await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)
         if all(row.name != GROUPS_TOPIC for row in answer.topics):
-            return []  # there was never a group; asking its coordinator would create the topic
+            return []  # no group has ever existed, and a coordinator lookup would create the topic
         topic = await self._cluster.topic(GROUPS_TOPIC, timeout=CALL_TIMEOUT_S)
         rows = await asyncio.gather(*(self._groups_of(view) for view in topic.partitions))
         return sorted(name for names in rows for name in names)
@@ -125,7 +128,7 @@ class GroupMethods(ClusterMethods):
         return [row.group_id for row in answer.groups]
 
     async def describe_group(self, group: str) -> GroupDescription:
-        """Ask for a group's members, and for its committed offset and lag in each partition.
+        """Describe a group's members, and its committed offset and lag in each partition.
 
         Raises:
             UnknownGroup, ConnectionLost, RequestTimeout.
@@ -161,7 +164,9 @@ class GroupMethods(ClusterMethods):
         return _described(row, members, describe_offsets(places, members, spans, read))
 
     async def _is_read(self, name: TopicPartition, start: int, end: int) -> bool:
-        """:meth:`_holds_nothing`, for a partition that may have been deleted since."""
+        """Return whether the offset range holds no readable record, or False if the partition has been
+        deleted.
+        """
         try:
             view = await self._partition(name)
         except RaftlogError:
@@ -169,7 +174,7 @@ class GroupMethods(ClusterMethods):
         return await self._holds_nothing(view, start, end)
 
     async def _offsets_of(self, view: PartitionView) -> list[GroupRow]:
-        """The groups of a coordinator, with their offsets; none if it does not answer."""
+        """Return a coordinator's groups with their offsets, or an empty list if it does not respond."""
         try:
             names = await self._groups_of(view)
             if not names:
@@ -181,11 +186,10 @@ class GroupMethods(ClusterMethods):
         return answer.groups
 
     async def _holds_nothing(self, view: PartitionView, start: int, end: int) -> bool:
-        """Whether there is no record to read between these offsets, but only transaction markers and aborted
-        records."""
+        """Return whether the offset range holds only transaction markers and aborted records."""
         try:
             chunk, aborted = await OffsetFinder(self._cluster).read_at(view, start)
-        except RaftlogError:  # the offset was removed, or no broker answers
+        except RaftlogError:  # the offset has been deleted, or no broker responds
             return False
         for header, at in iter_frames(chunk):
             if header.kind != FrameKind.BATCH:
@@ -214,20 +218,22 @@ class GroupMethods(ClusterMethods):
         except UnknownGroup:
             if not doubts.has_any:
                 raise await self._unknown(group) from None
-            # an earlier attempt has deleted the group, and its answer was lost
+            # An earlier attempt deleted the group, but its response was lost.
 
     async def commit_offsets(
         self, group: str, offsets: Mapping[PartitionName, Offset], timeout: float = CALL_TIMEOUT_S
     ) -> None:
-        """Commit offsets for a group without members, for programs that assign partitions themselves.
+        """Commit offsets for a group without members. This is for programs that assign partitions themselves.
 
         Args:
-            group: need not exist yet. A warning is logged if it does not, and another one has a similar name.
-            offsets: (topic, partition) -> offset of the next record to read, or (that, metadata).
-            timeout: seconds.
+            group: The group's name. A missing group is created, with a warning if another group has a similar
+                name.
+            offsets: Maps (topic, partition) to the offset of the next record to read, or to an (offset,
+                metadata) pair.
+            timeout: The timeout in seconds.
 
         Raises:
-            GroupNotEmpty: the group has members, which commit themselves.
+            GroupNotEmpty: The group has members, and only they may commit.
             UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
         """
         check_timeout(timeout)
@@ -258,23 +264,24 @@ class GroupMethods(ClusterMethods):
         *,
         create: bool | None = None,
     ) -> dict[TopicPartition, int]:
-        """Let a group without members read a topic from other offsets.
+        """Reset a group's committed offsets in a topic. The group must have no members.
 
         Args:
-            group: its name.
-            topic: all of its partitions, unless ``to`` names some.
-            to: "earliest", "latest", a time (an aware datetime, or milliseconds since the epoch: the first
-                record of that time or later), or offsets: {(topic, partition): offset}.
-            timeout: seconds.
-            create: whether to create the group if there is none. None: do so, and log a warning.
+            group: The group's name.
+            topic: The topic. All of its partitions are reset, unless ``to`` lists specific ones.
+            to: "earliest", "latest", a time, or a mapping {(topic, partition): offset}. A time is an aware
+                datetime or milliseconds since the epoch, and selects the first record at or after that time.
+            timeout: The timeout in seconds.
+            create: Whether to create the group if it does not exist. With None, the group is created and a
+                warning is logged.
 
         Returns:
             The new offsets.
 
         Raises:
-            UnknownGroup: there is none, and ``create`` is False.
-            GroupNotEmpty: the group has members; close its consumers first.
-            OffsetOutOfRange: a partition has no such offset. Nothing was changed.
+            UnknownGroup: The group does not exist, and ``create`` is False.
+            GroupNotEmpty: The group has members. Close its consumers first.
+            OffsetOutOfRange: An offset is outside its partition's range. Nothing was changed.
             UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
         """
         check_timeout(timeout)
@@ -289,7 +296,7 @@ class GroupMethods(ClusterMethods):
         return {name: offset if isinstance(offset, int) else offset[0] for name, offset in offsets.items()}
 
     async def _is_missing(self, group: str, timeout: float) -> bool:
-        """Whether there is no such group. False if the user may not know."""
+        """Return True if the group does not exist, and False if it exists or the user may not describe it."""
         try:
             answer = await self._call(
                 group, lambda topic, index: DescribeGroupsRequest(topic, index, [group]), timeout=timeout
@@ -299,7 +306,7 @@ class GroupMethods(ClusterMethods):
         return not answer.groups
 
     async def _similar(self, group: str) -> str:
-        """The end of a message, which names the group that may have been meant."""
+        """Return a suffix for a message that suggests a similar group name, or an empty string."""
         suggestions = self._cluster.suggestions
         return "" if suggestions is None else await suggestions.for_group(group, self.groups)
 
@@ -307,7 +314,7 @@ class GroupMethods(ClusterMethods):
         return UnknownGroup(f"there is no group {group!r}{await self._similar(group)}")
 
     async def _targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
-        """Return the offsets to which :meth:`reset_offsets` would set a group, and change nothing."""
+        """Return the offsets to which :meth:`reset_offsets` would set a group, without changing anything."""
         views = (await self._cluster.topic(validate_topic_name(topic), timeout=CALL_TIMEOUT_S)).partitions
         if isinstance(to, Mapping):
             offsets = checked_offsets(to)
@@ -362,18 +369,21 @@ class GroupMethods(ClusterMethods):
 
 
 class GroupAdmin(GroupMethods, OfCluster):
-    """These methods for one client, and what only other parts of raftlog need."""
+    """The group administration methods bound to one cluster client, plus methods for raftlog's internal
+    use.
+    """
 
     async def describe_all(
         self, topics: Sequence[TopicDescription], nothing_left: dict[Span, bool] | None = None
     ) -> list[GroupDescription]:
-        """Describe all groups, sorted by name, with a few requests for all of them. Groups whose coordinator
-        does not answer are left out.
+        """Describe all groups, sorted by name, using only a few requests in total.
+
+        Groups whose coordinator does not respond are omitted.
 
         Args:
-            topics: all topics, which were just described.
-            nothing_left: what an earlier call has found out about the last offsets of partitions; it is kept
-                there for the next call.
+            topics: Current descriptions of all topics.
+            nothing_left: A cache that records which offset ranges hold no readable record. It is updated in
+                place, so that the caller can pass it to the next call.
         """
         known = {} if nothing_left is None else nothing_left
         groups = await self._cluster.topic(GROUPS_TOPIC, timeout=CALL_TIMEOUT_S)
@@ -392,7 +402,7 @@ class GroupAdmin(GroupMethods, OfCluster):
                 name: each
                 for each in row.offsets
                 if (name := TopicPartition(names.get(each.topic_id, ""), each.partition)) in partitions
-            }  # of topics that were deleted, offsets may remain
+            }  # a group may still have offsets of deleted topics
             spans = {
                 name: (
                     next_offset(committed.get(name), partitions[name].start_offset),
@@ -423,15 +433,16 @@ class GroupAdmin(GroupMethods, OfCluster):
     async def committed(
         self, group: str, places: Sequence[PartitionName], timeout: float, patience: float = inf
     ) -> dict[PartitionName, int]:
-        """Return a group's committed offsets of these partitions, without those that have none. If an open
-        transaction has offsets of the group, wait for its end.
+        """Return a group's committed offsets in these partitions, omitting partitions that have none.
+
+        If an open transaction has pending offsets for the group, wait for that transaction to end.
 
         Args:
-            timeout: seconds for everything.
-            patience: seconds to wait for the transaction.
+            timeout: The overall timeout in seconds.
+            patience: The maximum number of seconds to wait for an open transaction.
 
         Raises:
-            UnstableOffsets: the transaction takes longer.
+            UnstableOffsets: The transaction did not end in time.
             UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
         """
         rows = await self.committed_rows(group, places, timeout, patience)
@@ -440,7 +451,7 @@ class GroupAdmin(GroupMethods, OfCluster):
     async def committed_rows(
         self, group: str, places: Sequence[PartitionName], timeout: float, patience: float = inf
     ) -> dict[PartitionName, GroupOffset]:
-        """As :meth:`committed`, with the metadata of the offsets."""
+        """Return a group's committed offsets like :meth:`committed`, but together with their metadata."""
         views = [await self._partition(place) for place in places]
         by_key = {(view.topic_id, view.index): place for view, place in zip(views, places, strict=True)}
         loop = asyncio.get_running_loop()
@@ -462,7 +473,7 @@ class GroupAdmin(GroupMethods, OfCluster):
         return {by_key[each.topic_id, each.partition]: each for each in answer.offsets}
 
     async def targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
-        """Return the offsets to which :meth:`reset_offsets` would set a group, and change nothing."""
+        """Return the offsets to which :meth:`reset_offsets` would set a group, without changing anything."""
         return await self._targets(topic, to)
 
 
@@ -473,7 +484,7 @@ def _described(
 
 
 def _may_hold_nothing(partition: PartitionDescription, offset: int) -> bool:
-    """Whether it is worth a look if only transaction markers are left to read from an offset on."""
+    """Return whether the rest of the partition from ``offset`` could consist only of transaction markers."""
     has_markers = partition.records != offsets_between(partition.start_offset, partition.committed)
     behind = offsets_between(offset, partition.committed)
     return has_markers and partition.leader is not None and 0 < behind <= MARKERS_MAX

@@ -1,7 +1,7 @@
-"""What the classes of administrative methods have in common.
+"""Base classes for the mixins that provide administrative methods.
 
-``raftlog.aio.Log`` inherits these methods. Those of ``raftlog.Log`` wait for them, and are made of them
-(``blocking.py``).
+``raftlog.aio.Log`` inherits the mixins' async methods. The blocking methods of ``raftlog.Log`` are generated
+wrappers around them (``blocking.py``).
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ CALL_TIMEOUT_S: Final = 30.0
 
 
 class ClusterMethods(ABC):
-    """Methods that ask a cluster."""
+    """Base class for mixins whose methods send requests to a cluster."""
 
     @property
     @abstractmethod
     def _cluster(self) -> ClusterClient:
-        """The client on the running loop."""
+        """The cluster client that belongs to the running event loop."""
 
 
 class OfCluster(ClusterMethods):
-    """Has these methods ask by one client.
+    """Binds the administrative mixins to one fixed cluster client.
 
     Args:
-        cluster: the client.
+        cluster: The client through which all requests are sent.
     """
 
     def __init__(self, cluster: ClusterClient) -> None:

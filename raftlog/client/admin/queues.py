@@ -1,5 +1,7 @@
-"""Administration of queues of tasks: list, describe, reset and delete them. All of it is asynchronous and
-runs on the cluster client's loop."""
+"""Administration of task queues: list, describe, reset and delete them.
+
+All methods are asynchronous and run on the cluster client's event loop.
+"""
 
 from __future__ import annotations
 
@@ -25,17 +27,17 @@ if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import ClusterDescription
 
 WORKERS: Final = "workers"
-"""The group of a queue, unless somebody names another one."""
+"""The default group name of a queue's workers."""
 
 
 class QueuePartitionDescription(Description, frozen=True):
-    """A queue in one partition."""
+    """Describes the state of a task queue in one partition."""
 
     partition: int
     start: int
     """All tasks below this offset are finished."""
     end: int
-    """The offset after the last record that is committed."""
+    """The offset after the last committed record."""
     waiting: int
     running: int
     delayed: int
@@ -43,53 +45,56 @@ class QueuePartitionDescription(Description, frozen=True):
 
 
 class QueueDescription(Description, frozen=True):
-    """A queue of tasks."""
+    """Describes a task queue, which is one group of workers on one topic."""
 
     topic: str
     group: str
     waiting: int
-    """Tasks that no worker has."""
+    """The number of tasks that are waiting for a worker."""
     running: int
-    """Tasks that workers have."""
+    """The number of tasks that workers currently hold."""
     delayed: int
-    """Tasks that may not begin yet."""
+    """The number of tasks that are not due yet."""
     failed: int
-    """Tasks that have failed before, and are not finished."""
+    """The number of unfinished tasks that have failed at least once."""
     oldest_s: float | None
-    """Seconds since the oldest task that is not finished was put there; None: all are."""
+    """The age of the oldest unfinished task in seconds, or None if all tasks are finished."""
     workers: dict[str, int]
-    """Client id of each process that takes tasks -> how many it has."""
+    """The number of tasks that each worker process holds, by client id."""
     idle_s: float
-    """Seconds since there was a worker; 0: there are some."""
+    """Seconds since the queue last had a worker, or 0 if it has workers now."""
     is_full: bool
-    """There are so many gaps between finished tasks that only the oldest ones are given out."""
+    """True if there are too many gaps between finished tasks, so that only the oldest tasks are delivered."""
     partitions: list[QueuePartitionDescription]
     keeps: bool = True
-    """Retention spares its tasks that are not finished."""
+    """True if retention keeps the queue's unfinished tasks."""
     dead: int | None = None
-    """Tasks that have failed for good, and were neither retried nor removed: the dead letters in
-    ``<topic>.dead``, which all groups of the topic share. Of many megabytes of letters it is an estimate
-    until their leader has read them. None: that leader does not answer or runs an older release, or the user
-    may not see the letters."""
+    """The number of tasks that failed permanently and were neither retried nor removed.
+
+    These are the dead letters in ``<topic>.dead``, which all groups of the topic share. If there are many
+    megabytes of dead letters, the number is an estimate until their partition's leader has read them. The
+    value is None if that leader does not respond or runs an older release, or if the user is not allowed to
+    see the dead letters.
+    """
 
     _first_fields = 11
 
     @property
     def size(self) -> int:
-        """Tasks that are not finished."""
+        """The number of unfinished tasks."""
         return self.waiting + self.running + self.delayed
 
 
 class QueueMethods(ClusterMethods):
-    """What a Log can do with queues of tasks, besides using them."""
+    """The methods of a Log that administer task queues."""
 
     _counts_dead: ClassVar[bool] = True
 
     async def describe_queues(self, topic: str | None = None) -> list[QueueDescription]:
-        """Ask the brokers for all queues, by topic and group.
+        """Describe all queues, sorted by topic and group.
 
         Args:
-            topic: only those of this topic.
+            topic: If given, describe only the queues of this topic.
 
         Raises:
             UnknownTopic, ConnectionLost, RequestTimeout.
@@ -108,7 +113,7 @@ class QueueMethods(ClusterMethods):
             names = {view.topic_id: view.name}
             request = DescribeQueuesRequest([view.topic_id], counts_dead=counts_dead)
         if brokers is None:
-            brokers = list(self._cluster.connections.links)  # all that the metadata have named
+            brokers = list(self._cluster.connections.links)  # all brokers known from the metadata
         answers = await asyncio.gather(*(self._ask_for_queues(each, request, timeout) for each in brokers))
         found: dict[tuple[str, str], dict[int, QueueRow]] = {}
         dead: dict[str, dict[int, int]] = {}
@@ -123,7 +128,9 @@ class QueueMethods(ClusterMethods):
     async def _ask_for_queues(
         self, broker_id: int, request: DescribeQueuesRequest, timeout: float
     ) -> DescribeQueuesResponse | None:
-        """The queues that a broker leads; None if it does not answer, or has none because it is too old."""
+        """Return the queues that a broker leads, or None if it does not respond or is too old to support
+        queues.
+        """
         try:
             async with asyncio.timeout(timeout):
                 connection = await self._cluster.connections.to(broker_id)
@@ -144,11 +151,13 @@ class QueueMethods(ClusterMethods):
         raise UnknownQueue(f"topic {topic!r} has no queue of group {group!r}", group=group)
 
     async def reset_queue(self, topic: str, to: Literal["earliest", "latest"], group: str = WORKERS) -> None:
-        """Let a queue begin again: with the first record that there is, or with the next one that is written.
-        All that was finished, or has failed, is forgotten.
+        """Restart a queue at the topic's first record ("earliest") or at the next record to be written
+        ("latest").
+
+        The queue forgets which tasks have finished or failed.
 
         Raises:
-            GroupNotEmpty: workers have tasks of it.
+            GroupNotEmpty: Workers currently hold tasks of this queue.
             UnknownQueue, UnknownTopic, ConnectionLost, RequestTimeout.
         """
         starts = {"earliest": 0, "latest": OFFSET_END}
@@ -157,10 +166,10 @@ class QueueMethods(ClusterMethods):
         await self._alter_queue(topic, group, MOVE, starts[to])
 
     async def delete_queue(self, topic: str, group: str = WORKERS) -> None:
-        """Forget a queue. The records stay, and retention does not spare them any more.
+        """Delete a queue's state. The records stay in the topic, but are no longer protected from retention.
 
         Raises:
-            GroupNotEmpty: workers have tasks of it.
+            GroupNotEmpty: Workers currently hold tasks of this queue.
             UnknownQueue, UnknownTopic, ConnectionLost, RequestTimeout.
         """
         await self._alter_queue(topic, group, DELETE, 0)
@@ -174,21 +183,28 @@ class QueueMethods(ClusterMethods):
 
 
 class QueueAdmin(QueueMethods, OfCluster):
-    """These methods for one client. Workers that look at their queue need no count of its dead letters."""
+    """The queue administration methods bound to one cluster client.
+
+    Dead letters are not counted by default, because workers that inspect their own queue do not need the
+    count.
+    """
 
     _counts_dead = False
 
     async def survey(self, cluster: ClusterDescription, timeout: float) -> list[QueueDescription]:
-        """Describe all queues of a cluster that was just described, as far as brokers answer in time."""
+        """Describe all queues of the given cluster, omitting those whose brokers do not respond in time."""
         alive = [broker.id for broker in cluster.brokers if broker.state != "lost"]
         try:
             return await self._describe_queues(None, alive, timeout, counts_dead=True)
-        except (RaftlogError, TimeoutError):  # nobody can say which topics there are
+        except (RaftlogError, TimeoutError):  # no broker could list the topics
             return []
 
 
 def _describe(topic: str, group: str, rows: list[QueueRow], dead: dict[int, int]) -> QueueDescription:
-    """``dead``: partition of the dead letters -> how many it has."""
+    """Combine a queue's per-partition rows into one description.
+
+    ``dead`` maps each partition of the dead-letter topic to its number of dead letters.
+    """
     workers: dict[str, int] = {}
     for row in rows:
         for name, count in row.workers.items():

@@ -1,4 +1,4 @@
-"""What brokers and topics did between two descriptions of a cluster."""
+"""Computes broker and partition throughput from two successive descriptions of a cluster."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from raftlog.record.gap import offsets_between
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """A broker's rates between two looks.
+    """A broker's throughput between two successive descriptions of the cluster.
 
     Args:
-        records_in: records that its leaders have appended, per second.
-        bytes_in: bytes of their batches, per second.
-        bytes_out: bytes that it has sent to consumers, per second.
-        elections: elections that its replicas have won since the look before.
+        records_in: Records per second appended to the partitions that the broker leads.
+        bytes_in: Batch bytes per second appended to these partitions.
+        bytes_out: Bytes per second that the broker sent to consumers.
+        elections: The number of elections that the broker's replicas won in the interval.
     """
 
     records_in: float
@@ -27,7 +27,7 @@ class Rates:
 
 
 def broker_rates(before: ClusterDescription, now: ClusterDescription, seconds: float) -> dict[int, Rates]:
-    """Return the rates of the brokers that have answered both times and were not restarted, by their ids."""
+    """Return the rates by broker id, for brokers that responded both times and did not restart in between."""
     totals = {broker.id: (broker.pid, broker.totals) for broker in before.brokers}
     rates = {}
     for broker in now.brokers:
@@ -46,7 +46,7 @@ def broker_rates(before: ClusterDescription, now: ClusterDescription, seconds: f
 def partition_rates(
     before: Iterable[TopicDescription], now: Iterable[TopicDescription], seconds: float
 ) -> dict[tuple[str, int], float]:
-    """Return (topic, partition) -> records per second, for the partitions that were there both times."""
+    """Return the records per second of each (topic, partition) that appears in both descriptions."""
     ends = {(topic.name, each.index): each.end_offset for topic in before for each in topic.partitions}
     return {
         key: offsets_between(ends[key], each.end_offset) / seconds

@@ -1,7 +1,8 @@
-"""Says of each replica of a partition how it is, how far behind, and why.
+"""Describes the state and lag of each replica of a partition, and the reason for any lag.
 
-The leader knows what a follower has acknowledged and what it is being sent. The follower's own broker knows
-its disk and its damage. The reason is the first cause that one of them names.
+Two sources are combined. The leader knows what a follower has acknowledged and what is being sent to it. The
+follower's own broker knows about its disk and any damage. The reported reason is the first cause that either
+source names.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ ReplicaState: TypeAlias = Literal[
     "leader", "in sync", "catching up", "stalled", "unreachable", "out of service", "no leader"
 ]
 SLOW_DISK_MS: Final = 1_000
-"""A disk on which an append waits for so long is named as the reason."""
+"""A slow disk is reported as the reason for a replica's lag once an append has waited this long."""
 
 
 class ReplicaDescription(msgspec.Struct, frozen=True):
@@ -37,20 +38,26 @@ class ReplicaDescription(msgspec.Struct, frozen=True):
 
     broker: int
     state: ReplicaState
-    """"catching up" ends by itself. "stalled": its disk takes nothing. "unreachable": its broker does not
-    answer, or has no connection to the leader's. "out of service": it is damaged, or does not run. "no
-    leader": it runs, and has nobody to follow."""
+    """The replica's state. Apart from "leader" and "in sync", the values are:
+
+    - "catching up": the replica is behind, and will recover without intervention.
+    - "stalled": the replica's disk does not accept writes.
+    - "unreachable": its broker does not respond, or has no connection to the leader's broker.
+    - "out of service": the replica is damaged or not running.
+    - "no leader": the replica is running, but the partition has no leader.
+    """
     lag: int | None = 0
-    """How many committed offsets its log lacks; None: its broker cannot say."""
+    """The number of committed offsets that the replica's log lacks, or None if its broker cannot tell."""
     lag_entries: int | None = 0
-    """How many committed entries of the Raft log, each a batch or a command, it has not acknowledged; None:
-    the leader does not know."""
+    """The number of committed Raft entries (batches or commands) that the replica has not acknowledged, or
+    None if the leader does not know.
+    """
     reason: str = ""
-    """Why it is neither the leader nor in sync."""
+    """The reason why the replica is not in sync. Empty for the leader and for in-sync followers."""
 
     @property
     def is_well(self) -> bool:
-        """Whether it leads, or is in sync."""
+        """Whether the replica is the leader or an in-sync follower."""
         return self.state in ("leader", "in sync")
 
 
@@ -60,13 +67,13 @@ def describe_replicas(
     rows: Mapping[int, ReplicaRow],
     statuses: Mapping[int, BrokerStatusResponse],
 ) -> list[ReplicaDescription]:
-    """Describe the replicas of one partition, and after them those that join or leave it and are behind.
+    """Describe the replicas of one partition, followed by lagging replicas that are being added or removed.
 
     Args:
-        replicas: ids of the brokers that should hold one.
-        leader: of the broker that leads.
-        rows: broker id -> what it says of its replica.
-        statuses: broker id -> its answer, of those that have answered.
+        replicas: The ids of the brokers that should hold a replica.
+        leader: The leader's broker id, or None if there is no leader.
+        rows: Each broker's report on its own replica, by broker id.
+        statuses: The status response of each broker that responded, by broker id.
     """
     led = None if leader is None else rows[leader]
     committed = (

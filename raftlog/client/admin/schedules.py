@@ -1,5 +1,7 @@
-"""Schedules, by which brokers put tasks again and again: set, describe and delete them. All of it is
-asynchronous and runs on the cluster client's loop."""
+"""Administration of schedules, with which brokers enqueue recurring tasks: set, describe and delete them.
+
+All methods are asynchronous and run on the cluster client's event loop.
+"""
 
 from __future__ import annotations
 
@@ -38,11 +40,11 @@ Missed: TypeAlias = Literal["skip", "once", "all"]
 _MISSED_MAX: Final = 100
 _LEVEL: Final = 7
 _AT_ONCE: Final = 100
-"""So many topics are asked for their schedules at a time."""
+"""The number of topics whose schedules are requested concurrently."""
 
 
 class ScheduleDescription(Description, frozen=True):
-    """A repeating task. Times are milliseconds since the epoch."""
+    """Describes the schedule of a recurring task. Times are in milliseconds since the epoch."""
 
     topic: str
     name: str
@@ -50,22 +52,24 @@ class ScheduleDescription(Description, frozen=True):
     timezone: str
     every_s: float | None
     missed_max: int
-    """How many missed tasks are made up for: 0 with ``missed="skip"``, 1 with "once"."""
+    """The maximum number of missed tasks that are enqueued late: 0 with ``missed="skip"``, 1 with "once"."""
     value: bytes | None
-    """None, and there are no headers, if the user may not read the topic."""
+    """The value of the tasks. If the user may not read the topic, the value is None and ``headers`` is
+    empty.
+    """
     headers: Headers
     next_ms: int | None
-    """When it is due next."""
+    """The time at which the next task is due."""
     last_ms: int | None
-    """For which time its newest task was put; None: it has put none."""
+    """The scheduled time of the most recently enqueued task, or None if no task has been enqueued yet."""
     last_task: str | None
-    """The id of that task."""
+    """The id of the most recently enqueued task."""
     problem: str | None
-    """Why a task that is due cannot be put."""
+    """The reason why a due task cannot be enqueued, if there is one."""
 
 
 class ScheduleMethods(ClusterMethods):
-    """What a Log can do with repeating tasks."""
+    """The methods of a Log that administer recurring tasks."""
 
     async def set_schedule(
         self,
@@ -80,30 +84,33 @@ class ScheduleMethods(ClusterMethods):
         missed_max: int | None = None,
         headers: Iterable[tuple[str, bytes | None]] | Mapping[str, bytes | None] = (),
     ) -> ScheduleDescription:
-        """Let the brokers put a task into a topic again and again, once for each time at which it is due::
+        """Make the brokers enqueue a recurring task in a topic, once each time that it is due::
 
             log.set_schedule("reports", "daily", b"sales", cron="30 7 * * MON-FRI", timezone="Europe/Berlin")
 
-        It replaces the topic's schedule of this name. If that is the same, nothing changes, so each start of
-        a program may call this.
+        The schedule replaces any schedule of the same name in the topic. Setting an identical schedule
+        changes nothing, so a program can safely call this method on every start.
 
         Args:
-            topic: must exist. Its schedules are deleted with it.
-            name: 1 to 200 characters. It is the key of the tasks.
-            value: of the tasks. With their headers up to 64 KiB.
-            cron: minute, hour, day of the month, month and day of the week, as in Debian's crontab.
-            every: instead, an interval from a second on. It is due at its multiples since 1970: "1h", or
-                3600, is on the hour.
-            timezone: of the cron line, such as "America/New_York".
-            missed: what becomes of tasks that could not be put within a minute, because the brokers were
-                away. "skip": none of them is put. "once": the newest is. "all": the newest ``missed_max``.
-            missed_max: with "all", up to 1,000. Default: 100.
-            headers: of the tasks. They also get ``task.schedule``, the name, and ``task.scheduled``, for
-                which time they are, in milliseconds since the epoch.
+            topic: An existing topic. Deleting the topic also deletes its schedules.
+            name: The schedule's name, 1 to 200 characters long. It is also the key of the tasks.
+            value: The value of the tasks. Value and headers together may take up to 64 KiB.
+            cron: A cron expression as in Debian's crontab: minute, hour, day of the month, month and day of
+                the week.
+            every: An interval of at least one second, as an alternative to ``cron``. Tasks are due at
+                multiples of the interval since 1970, so "1h" or 3600 means on the hour.
+            timezone: The time zone of the cron expression, such as "America/New_York".
+            missed: What to do with tasks that could not be enqueued within a minute because the brokers were
+                down. "skip" drops them, "once" enqueues the newest one, and "all" enqueues the newest
+                ``missed_max``.
+            missed_max: The limit for ``missed="all"``. The default is 100 and the maximum is 1,000.
+            headers: The headers of the tasks. Each task also gets ``task.schedule`` (the schedule's name) and
+                ``task.scheduled`` (its due time, in milliseconds since the epoch).
 
         Raises:
-            ConfigError, InvalidRecord, RecordTooLarge: there can be no such schedule, or the topic has 1,000.
-            NeedsUpgrade: the cluster's feature level is below 7.
+            ConfigError, InvalidRecord, RecordTooLarge: The schedule is invalid, or the topic already has
+                1,000 schedules.
+            NeedsUpgrade: The cluster's feature level is below 7.
             UnknownTopic, ConnectionLost, RequestTimeout.
         """
         if (cron is None) == (every is None):
@@ -121,7 +128,7 @@ class ScheduleMethods(ClusterMethods):
         view = await self._keeper(topic)
         request = SetScheduleRequest(view.topic_id, view.index, schedule)
         check_request(request)
-        schedule.check_size()  # brokers close a connection on which a request is far too large
+        schedule.check_size()  # checked here because brokers close the connection on a far oversized request
         try:
             answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
         except IncompatibleVersion as error:
@@ -131,10 +138,10 @@ class ScheduleMethods(ClusterMethods):
         return _describe(topic, answer.schedules[0])
 
     async def describe_schedules(self, topic: str | None = None) -> list[ScheduleDescription]:
-        """Ask the brokers for all schedules, by topic and name.
+        """Describe all schedules, sorted by topic and name.
 
         Args:
-            topic: only those of this topic.
+            topic: If given, describe only the schedules of this topic.
 
         Raises:
             UnknownTopic, ConnectionLost, RequestTimeout.
@@ -148,20 +155,21 @@ class ScheduleMethods(ClusterMethods):
             for some in await asyncio.gather(*asked, return_exceptions=True):
                 if isinstance(some, list):
                     found += some
-                elif not isinstance(some, UnknownTopic):  # deleted meanwhile
+                elif not isinstance(some, UnknownTopic):  # ignore topics that were deleted in the meantime
                     raise some
         return found
 
     async def delete_schedule(self, topic: str, name: str) -> bool:
-        """End a schedule. The tasks that it has put stay.
+        """Delete a schedule. Tasks that it has already enqueued remain.
 
         Returns:
-            Whether there was one of this name.
+            Whether a schedule of this name existed.
 
         Raises:
             UnknownTopic, ConnectionLost, RequestTimeout.
         """
-        # asked first, because the request may have to be repeated after it has done its work
+        # Check for existence first. The delete request may be retried after it has succeeded, so its response
+        # cannot tell whether the schedule existed.
         if name not in [each.name for each in await self._schedules_of(topic)]:
             return False
         view = await self._keeper(topic)
@@ -174,12 +182,15 @@ class ScheduleMethods(ClusterMethods):
         request = DescribeSchedulesRequest(view.topic_id, view.index)
         try:
             answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
-        except IncompatibleVersion:  # while a broker does not know schedules, the cluster has none
+        except IncompatibleVersion:  # the cluster cannot have schedules while a broker does not support them
             return []
         return [_describe(topic, row) for row in answer.schedules]
 
     async def _keeper(self, topic: str) -> PartitionView:
-        """The partition with a topic's schedules. The cache may have a deleted topic of this name."""
+        """Return the partition that stores a topic's schedules.
+
+        The metadata is refreshed first, because the cache may still hold a deleted topic of the same name.
+        """
         await self._cluster.metadata([validate_topic_name(topic)], timeout=CALL_TIMEOUT_S)
         view = await self._cluster.topic(topic, timeout=CALL_TIMEOUT_S)
         if view.internal:
@@ -207,7 +218,7 @@ def _missed_max(missed: object, given: object) -> int:
 
 
 def _record(value: object, headers: object) -> tuple[bytes | None, Headers]:
-    """Value and headers as a request has them."""
+    """Validate a task's value and headers, and convert them to the types that the request uses."""
     if not isinstance(value, bytes | bytearray | memoryview | None):
         raise InvalidRecord(f"a task is bytes, not {type(value).__name__}")
     pairs = headers.items() if isinstance(headers, Mapping) else headers

@@ -1,4 +1,4 @@
-"""Administration of who may do what: security settings, users, ACLs and quotas."""
+"""Administration of access control: security settings, users, ACLs and quotas."""
 
 from __future__ import annotations
 
@@ -43,24 +43,28 @@ logger = logging.getLogger("raftlog.client")
 
 
 class QuotaDescription(Description, frozen=True):
-    """Limits that hold on each broker."""
+    """Describes a quota. Its limits apply on each broker separately."""
 
     user: str | None
-    """None: whoever it is. Empty: each user who has no limits of its own."""
+    """The user that the quota applies to. None matches any user, and an empty string is the default for users
+    without a quota of their own.
+    """
     client_id: str | None
-    """The same."""
+    """The client id that the quota applies to. None matches any client id, and an empty string is the default
+    for client ids without a quota of their own.
+    """
     limits: dict[str, float]
 
 
 class SecurityDescription(Description, frozen=True):
-    """Who may do what."""
+    """Describes the cluster's security settings, users, ACLs and quotas."""
 
     settings: SecurityConfig
     users: list[str]
     acls: list[Acl]
     quotas: list[QuotaDescription]
     me: Client
-    """Whoever has asked, as the brokers see it."""
+    """The caller's identity, as the brokers see it."""
 
 
 def find_consequences(
@@ -69,12 +73,12 @@ def find_consequences(
     acls: Collection[Acl] | None = None,
     settings: SecurityConfig | None = None,
 ) -> list[str]:
-    """Say what a change brings about that its author may not expect.
+    """Return warnings about the side effects of a security change that the user may not expect.
 
     Args:
-        found: how it is now.
-        acls: all that there will be; None: they stay.
-        settings: those that there will be; None: they stay.
+        found: The current security configuration.
+        acls: The complete list of ACLs after the change, or None if they are unchanged.
+        settings: The settings after the change, or None if they are unchanged.
     """
     then_acls = found.acls if acls is None else acls
     then = found.settings if settings is None else settings
@@ -90,7 +94,7 @@ def find_consequences(
         texts.append("nobody can log in with a password, because there are no users yet")
 
     dropped = [each for each in found.settings.super_users if each not in then.super_users]
-    if dropped and then.super_users:  # who names one may mean to add it
+    if dropped and then.super_users:  # the user may have meant to add a super user, not to replace the list
         texts.append(
             f"{', '.join(dropped)} will be no super user any more, only {', '.join(then.super_users)}"
         )
@@ -106,15 +110,15 @@ def find_consequences(
 
 
 class SecurityMethods(ClusterMethods):
-    """What a Log can do with users and permissions."""
+    """The methods of a Log that administer users and permissions."""
 
     async def describe_security(self, timeout: float = CALL_TIMEOUT_S) -> SecurityDescription:
-        """Ask for the cluster's security settings, its users, ACLs and quotas.
+        """Describe the cluster's security settings, users, ACLs and quotas.
 
         Raises:
             PermissionDenied, ConnectionLost, RequestTimeout.
         """
-        from raftlog.security.settings import SecurityConfig  # here, because it imports pydantic
+        from raftlog.security.settings import SecurityConfig  # imported lazily, because it imports pydantic
 
         answer = await _ask(self._cluster, DescribeSecurityRequest(), timeout)
         return SecurityDescription(
@@ -128,23 +132,22 @@ class SecurityMethods(ClusterMethods):
     async def alter_security(
         self, settings: Mapping[str, Any], timeout: float = CALL_TIMEOUT_S
     ) -> SecurityConfig:
-        """Change security settings of the cluster, on all brokers at once and without a restart::
+        """Change the cluster's security settings on all brokers at once, without a restart::
 
             log.alter_security({"tls": "required", "super_users": ["User:root"]})
 
         Args:
-            settings: those to change; None resets one to its default. See
+            settings: The settings to change. A value of None resets a setting to its default. See
                 :class:`raftlog.security.settings.SecurityConfig`.
-            timeout: seconds.
+            timeout: The timeout in seconds.
 
         Returns:
-            All settings as they are now. A warning in the log says if one of them has no effect without
-            another.
+            All settings after the change. A warning is logged if one setting has no effect without another.
 
         Raises:
-            ConfigError, PermissionDenied: nothing was changed.
-            NeedsUpgrade: the cluster has to be upgraded first, with :meth:`upgrade`.
-            ConnectionLost, RequestTimeout: the settings may have been changed.
+            ConfigError, PermissionDenied: Nothing was changed.
+            NeedsUpgrade: The cluster must be upgraded first, with :meth:`upgrade`.
+            ConnectionLost, RequestTimeout: The settings may have been changed.
         """
         from raftlog.security.settings import SecurityConfig
 
@@ -160,34 +163,35 @@ class SecurityMethods(ClusterMethods):
         return changed
 
     async def add_user(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Create a user who logs in with a password. Only what can check the password leaves this process.
+        """Create a user who logs in with a password. Only a verifier is sent to the cluster, never the
+        password.
 
         Raises:
-            UserExists: :meth:`set_password` gives a user another password.
-            ConfigError, PermissionDenied, NeedsUpgrade: nothing was changed.
-            ConnectionLost, RequestTimeout: the user may have been created.
+            UserExists: The user already exists. Use :meth:`set_password` to change the password.
+            ConfigError, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConnectionLost, RequestTimeout: The user may have been created.
         """
         cluster = self._cluster
         verifiers = await _verifiers(cluster, name, password)
         await _once(cluster, AlterUserRequest(name, verifiers, exists=False), timeout, UserExists)
 
     async def set_password(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Give a user another password. Users may do this for themselves.
+        """Change a user's password. Users may change their own password.
 
         Raises:
-            UnknownUser, ConfigError, PermissionDenied: nothing was changed.
-            ConnectionLost, RequestTimeout: the password may have been changed.
+            UnknownUser, ConfigError, PermissionDenied: Nothing was changed.
+            ConnectionLost, RequestTimeout: The password may have been changed.
         """
         cluster = self._cluster
         verifiers = await _verifiers(cluster, name, password)
         await _ask(cluster, AlterUserRequest(name, verifiers, exists=True), timeout)
 
     async def remove_user(self, name: str, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Remove a user. ACLs and quotas that name it stay.
+        """Remove a user. ACLs and quotas that refer to the user are kept.
 
         Raises:
-            UnknownUser, PermissionDenied: nothing was changed.
-            ConnectionLost, RequestTimeout: the user may have been removed.
+            UnknownUser, PermissionDenied: Nothing was changed.
+            ConnectionLost, RequestTimeout: The user may have been removed.
         """
         request = AlterUserRequest(parse_user(name), {}, exists=True)
         await _once(self._cluster, request, timeout, UnknownUser)
@@ -203,28 +207,29 @@ class SecurityMethods(ClusterMethods):
         host: str = ANY_HOST,
         timeout: float = CALL_TIMEOUT_S,
     ) -> None:
-        """Allow a user to do something::
+        """Add ACLs that allow a user to perform operations on a resource::
 
             log.allow("ann", "read", "topic", "orders")
             log.allow("ann", "read", "group", "ann-", prefix=True)
             log.allow("everybody", "describe", "topics")
 
-        As long as there are no ACLs, everybody may do everything. From the first one on, users may do what
-        ACLs allow and none denies. Super users and programs in the Ray cluster may always do everything.
+        While there are no ACLs, all users may do everything. Once an ACL exists, users may do only what some
+        ACL allows and no ACL denies. Super users and programs in the Ray cluster may always do everything.
 
         Args:
-            user: its name, or "everybody".
-            operation: "read", "write", "create", "delete", "alter", "describe", "describe-configs",
-                "alter-configs", "idempotent-write", "cluster-action" or "all"; or several.
-            resource: "topic", "group", "transactional-id" or "cluster"; the plural for all of them.
-            name: of the resource.
-            prefix: for all whose names begin with ``name``.
-            host: the address that the user comes from.
-            timeout: seconds.
+            user: The user's name, or "everybody".
+            operation: One or more of "read", "write", "create", "delete", "alter", "describe",
+                "describe-configs", "alter-configs", "idempotent-write", "cluster-action" and "all".
+            resource: "topic", "group", "transactional-id" or "cluster". The plural means all resources of
+                that type.
+            name: The resource's name.
+            prefix: Match all resources whose names begin with ``name``.
+            host: The address from which the user connects.
+            timeout: The timeout in seconds.
 
         Raises:
-            ConfigError, InvalidTopic, PermissionDenied, NeedsUpgrade: nothing was changed.
-            ConnectionLost, RequestTimeout: it may be allowed.
+            ConfigError, InvalidTopic, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConnectionLost, RequestTimeout: The ACLs may have been added.
         """
         acls = parse_acls(Permission.ALLOW, user, operation, resource, name, prefix=prefix, host=host)
         await _ask(self._cluster, AlterAclsRequest(acls), timeout)
@@ -240,20 +245,20 @@ class SecurityMethods(ClusterMethods):
         host: str = ANY_HOST,
         timeout: float = CALL_TIMEOUT_S,
     ) -> None:
-        """Deny something to a user, whatever else allows it. See :meth:`allow`."""
+        """Add ACLs that deny operations to a user, overriding any ACL that allows them. See :meth:`allow`."""
         acls = parse_acls(Permission.DENY, user, operation, resource, name, prefix=prefix, host=host)
         await _ask(self._cluster, AlterAclsRequest(acls), timeout)
 
     async def remove_acls(self, acls: Iterable[Acl], timeout: float = CALL_TIMEOUT_S) -> None:
-        """Remove ACLs. Without any, everybody may do everything.
+        """Remove ACLs. If no ACL remains, all users may do everything.
 
         Args:
-            acls: as in ``describe_security().acls``. Those that are gone already are no error.
-            timeout: seconds.
+            acls: Items of ``describe_security().acls``. ACLs that no longer exist are ignored.
+            timeout: The timeout in seconds.
 
         Raises:
-            ConfigError, PermissionDenied: nothing was changed.
-            ConnectionLost, RequestTimeout: they may have been removed.
+            ConfigError, PermissionDenied: Nothing was changed.
+            ConnectionLost, RequestTimeout: The ACLs may have been removed.
         """
         chosen = [acls] if isinstance(acls, Acl) else list(acls) if isinstance(acls, Iterable) else [acls]
         if not all(isinstance(each, Acl) for each in chosen):
@@ -269,23 +274,24 @@ class SecurityMethods(ClusterMethods):
         client_id: str | None = None,
         timeout: float = CALL_TIMEOUT_S,
     ) -> dict[str, float]:
-        """Limit what a user, a client id, or both together may use of each broker::
+        """Set a per-broker quota for a user, a client id, or a combination of both::
 
             log.set_quota({"producer_byte_rate": "10MB"}, user="ann")
 
         Args:
-            limits: name -> limit; None removes it. "producer_byte_rate" and "consumer_byte_rate" are bytes
-                per second, "request_percentage" is time of the broker, in percent.
-            user: its name; "" for each user who has no limits of its own.
-            client_id: the same for what clients call themselves.
-            timeout: seconds.
+            limits: The limits by name. A value of None removes a limit. "producer_byte_rate" and
+                "consumer_byte_rate" are in bytes per second, and "request_percentage" is a percentage of the
+                broker's time.
+            user: The user's name, or "" to set the default for users without a quota of their own.
+            client_id: The client id, or "" to set the default for client ids without a quota of their own.
+            timeout: The timeout in seconds.
 
         Returns:
-            All of these limits that there are now.
+            All limits of this quota after the change.
 
         Raises:
-            ConfigError, PermissionDenied, NeedsUpgrade: nothing was changed.
-            ConnectionLost, RequestTimeout: the limits may have been changed.
+            ConfigError, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConnectionLost, RequestTimeout: The limits may have been changed.
         """
         if user:
             parse_user(user)
@@ -300,12 +306,12 @@ class SecurityMethods(ClusterMethods):
 
 
 def is_byte_rate(limit: object) -> bool:
-    """Whether the quota of this name counts bytes per second."""
+    """Return whether the quota limit of this name is measured in bytes per second."""
     return str(limit).endswith("_byte_rate")
 
 
 class SecurityAdmin(SecurityMethods, OfCluster):
-    """These methods for one client."""
+    """The security administration methods, bound to one cluster client."""
 
 
 async def _verifiers(cluster: ClusterClient, name: str, password: str) -> Any:
@@ -321,8 +327,11 @@ async def _ask(cluster: ClusterClient, request: Request[Any], timeout: float) ->
 async def _once(
     cluster: ClusterClient, request: Request[Any], timeout: float, done_before: type[RaftlogError]
 ) -> None:
-    """Send a request that is refused with ``done_before`` if an earlier attempt, whose answer was lost, has
-    done it."""
+    """Send a non-idempotent request, with retries.
+
+    The error ``done_before`` is ignored if an earlier attempt, whose response was lost, may have made the
+    change.
+    """
     check_timeout(timeout)
     doubts = Doubts()
     try:

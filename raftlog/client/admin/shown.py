@@ -1,4 +1,4 @@
-"""Descriptions as tables, for IPython and notebooks. ``repr`` stays what Python programs expect."""
+"""Renders descriptions as tables in IPython and notebooks. Their ``repr`` is left unchanged."""
 
 from __future__ import annotations
 
@@ -17,13 +17,16 @@ ROWS_MAX: Final = 50
 CELL_CHARS_MAX: Final = 60
 _FACT_CHARS_MAX: Final = 400
 _MOMENTS: Final = ("due_ms", "expires_ms", "last_ms", "next_ms", "start_ms", "timestamp_ms", "update_ms")
-"""How the names of fields end that count from 1970. Other milliseconds are spans."""
+"""Suffixes of the field names that hold Unix timestamps. Other millisecond fields hold durations."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Description(GrowingStruct, frozen=True):
-    """Base of what describes a part of a cluster. IPython and notebooks show its fields in a table, and each
-    list of further descriptions in another. Fields that are empty are left out there."""
+    """Base class for descriptions of the parts of a cluster.
+
+    IPython and notebooks show the non-empty fields in a table, and each list of nested descriptions in a
+    further table.
+    """
 
     def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
         lines = [line for table in _tables(self) for line in ("", *_as_lines(table))][1:]
@@ -39,7 +42,7 @@ class Description(GrowingStruct, frozen=True):
 class _Table(NamedTuple):
     title: str
     header: list[str]
-    """Empty: each row is a name and its value."""
+    """The column names. If the list is empty, each row is a name and its value."""
     rows: list[list[str]]
 
 
@@ -63,7 +66,7 @@ def _is_empty(value: Any) -> bool:
 
 
 def _listed(title: str, items: Sequence[msgspec.Struct]) -> _Table:
-    """A row for each item. A column is left out if all of its cells are empty, or have their default."""
+    """Build a table with one row per item, omitting columns whose values are all empty or the default."""
     columns = [
         field.name
         for field in msgspec.structs.fields(items[0])
@@ -84,7 +87,7 @@ def _text(name: str, value: Any) -> str:
         return f"({len(value)})"
     if isinstance(value, Mapping):
         return ", ".join(f"{key}={units.say_setting(str(key), each)}" for key, each in value.items())
-    if hasattr(value, "model_dump"):  # settings
+    if hasattr(value, "model_dump"):  # a pydantic settings model
         return _text(name, value.model_dump(exclude_unset=True))
     if hasattr(value, "topic") and isinstance(value, tuple):
         return "{}[{}]".format(*value)
@@ -127,7 +130,7 @@ def _as_lines(table: _Table) -> Iterator[str]:
 
 def _as_html(table: _Table) -> str:
     def row(cells: list[str], tag: str) -> str:
-        # the classes keep MathJax from reading what is between two dollar signs
+        # these CSS classes stop MathJax from rendering text between two dollar signs as a formula
         opened = f'<{tag} class="tex2jax_ignore mathjax_ignore" style="text-align:left">'
         return "<tr>" + "".join(f"{opened}{html.escape(cell)}</{tag}>" for cell in cells) + "</tr>"
 

@@ -1,5 +1,8 @@
-"""Administration of topics and brokers: create, describe, alter and delete topics, drain and upgrade brokers.
-All of it is asynchronous and runs on the cluster client's loop."""
+"""Administration of topics and brokers: create, describe, alter and delete topics, and drain and upgrade
+brokers.
+
+All methods are asynchronous and run on the cluster client's event loop.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,9 @@ _LOOK_S: Final = 0.05
 STATUS_TIMEOUT_S: Final = 2.0
 """A broker that does not answer a status request within this time is described as lost."""
 STATUS_TIMEOUT_PER_PARTITION_S: Final = 0.001
-"""So much longer for each partition that it may have to describe: a busy broker needs some of that."""
+"""The status timeout grows by this much per partition to describe, because a busy broker needs the extra
+time.
+"""
 AUTO_REPLICATION: Final = 0
 log = logging.getLogger("raftlog.client")
 
@@ -76,7 +81,7 @@ Before: TypeAlias = Literal["latest"] | datetime | int | Mapping[PartitionName, 
 
 
 class TopicMethods(ClusterMethods):
-    """What a Log can do with topics and brokers."""
+    """The methods of a Log that administer topics and brokers."""
 
     async def create_topic(
         self,
@@ -90,18 +95,19 @@ class TopicMethods(ClusterMethods):
         """Create a topic, and return when all of its partitions have leaders.
 
         Args:
-            name: 1 to 249 of a-z A-Z 0-9 . _ -
-            partitions: how many. Records are ordered within a partition.
-            replication_factor: replicas of each partition; "auto": 3, or one per broker if there are fewer.
-            config: see :class:`raftlog.config.TopicConfig`.
-            exist_ok: do nothing if there is a topic of that name, whatever its settings. A warning is logged
-                if it has other ``config``, or other numbers of partitions or replicas than are asked for here
-                in the place of the defaults.
-            timeout: seconds.
+            name: The topic's name, made of 1 to 249 of the characters a-z A-Z 0-9 . _ -
+            partitions: The number of partitions. Records are ordered within a partition.
+            replication_factor: The number of replicas of each partition. "auto" means 3, or one per broker if
+                there are fewer than 3 brokers.
+            config: The topic's settings. See :class:`raftlog.config.TopicConfig`.
+            exist_ok: Do nothing if the topic already exists, whatever its settings. A warning is logged if
+                the existing topic differs from ``config``, or from a non-default ``partitions`` or
+                ``replication_factor``.
+            timeout: The timeout in seconds.
 
         Raises:
-            TopicExists, InvalidTopic, ConfigError, InvalidReplicationFactor: the topic was not created.
-            ConnectionLost, RequestTimeout: the cluster did not answer in time, and may have created the
+            TopicExists, InvalidTopic, ConfigError, InvalidReplicationFactor: The topic was not created.
+            ConnectionLost, RequestTimeout: The cluster did not respond in time, and may have created the
                 topic.
         """
         check_timeout(timeout)
@@ -117,7 +123,7 @@ class TopicMethods(ClusterMethods):
         except TopicExists:
             if not doubts.has_any:
                 raise
-            # most likely an earlier attempt has created the topic, and its answer was lost
+            # Most likely an earlier attempt created the topic, but its response was lost.
             answer = await self._change_topic(
                 msgspec.structs.replace(request, exist_ok=True), timeout, doubts
             )
@@ -125,7 +131,8 @@ class TopicMethods(ClusterMethods):
             self._warn_of_differences(request, answer.topic)
         try:
             async with asyncio.timeout_at(deadline):
-                with contextlib.suppress(PermissionDenied):  # the user may create the topic, and not see it
+                # the user may be allowed to create but not to describe
+                with contextlib.suppress(PermissionDenied):
                     topic = self._cluster.topic_created(answer.topic, answer.version)
                     await asyncio.gather(*(self._cluster.seek_leader(view) for view in topic.partitions))
         except TimeoutError as error:
@@ -134,8 +141,8 @@ class TopicMethods(ClusterMethods):
             ) from error
 
     def _warn_of_differences(self, asked: CreateTopicRequest, found: TopicRow) -> None:
-        """Tell the user if the topic that was there already is not the one that was asked for."""
-        if not found.partitions:  # the user may not see it
+        """Log a warning if the existing topic differs from the requested one."""
+        if not found.partitions:  # the user is not allowed to describe the topic
             return
         from raftlog.config import TopicConfig
 
@@ -146,7 +153,7 @@ class TopicMethods(ClusterMethods):
         if asked.replication_factor not in (AUTO_REPLICATION, replicas):
             differences.append(f"replication_factor={replicas}, not {asked.replication_factor}")
         if asked.config:
-            with contextlib.suppress(ConfigError):  # it has settings of a newer release
+            with contextlib.suppress(ConfigError):  # the topic may have settings from a newer release
                 present = TopicConfig.model_validate(found.config).model_dump()
                 differences += [
                     f"{name}={present.get(name)!r}, not {value!r}"
@@ -157,11 +164,11 @@ class TopicMethods(ClusterMethods):
             log.warning("topic %r exists already, and stays as it is: %s", asked.name, "; ".join(differences))
 
     async def _change_topic(self, request: Request[R], timeout: float, doubts: Doubts) -> R:
-        """Have the metadata group's leader create or delete a topic.
+        """Send a request to create or delete a topic to the metadata leader.
 
         Raises:
-            RequestTimeout: it has, and cannot find out whether all brokers know.
-            RaftlogError: the error of the last attempt.
+            RequestTimeout: The leader made the change, but cannot confirm that all brokers know about it.
+            RaftlogError: The error of the last attempt.
         """
         view = self._cluster.metadata_view
         try:
@@ -175,12 +182,12 @@ class TopicMethods(ClusterMethods):
         return answer
 
     async def topics(self) -> list[str]:
-        """Names of all topics, in order."""
+        """Return the sorted names of all topics, except internal ones."""
         answer = await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)
         return sorted(row.name for row in answer.topics if not row.internal)
 
     async def describe_topic(self, name: str) -> TopicDescription:
-        """Ask the brokers for a topic's partitions: leaders, replicas, offsets, and replicas that are behind.
+        """Describe a topic's partitions: their leaders, replicas, offsets and lagging replicas.
 
         Raises:
             UnknownTopic, ConnectionLost.
@@ -197,12 +204,13 @@ class TopicMethods(ClusterMethods):
         return TopicDescription(name, row.topic_id.hex(), row.config, describe_partitions(row, statuses))
 
     async def delete_topic(self, name: str, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Delete a topic and all of its records. When this returns, no broker takes records for it any more.
+        """Delete a topic and all of its records. Once this method returns, no broker accepts records for the
+        topic.
 
         Raises:
-            UnknownTopic: there is no such topic.
-            ConnectionLost, RequestTimeout: the topic may have been deleted. The message says so if it was,
-                and names brokers that may not know yet.
+            UnknownTopic: The topic does not exist.
+            ConnectionLost, RequestTimeout: The topic may have been deleted. If it was, the message says so
+                and lists the brokers that may not know yet.
         """
         check_timeout(timeout)
         await self._cluster.metadata([validate_topic_name(name)], timeout=timeout)
@@ -215,50 +223,50 @@ class TopicMethods(ClusterMethods):
         except UnknownTopic as error:
             if not doubts.has_any:
                 raise
-            # an earlier attempt has deleted the topic, and its answer was lost
+            # An earlier attempt deleted the topic, but its response was lost.
             version = error.details.get("version", topic.version)
         self._cluster.topic_deleted(name, version)
 
     async def add_partitions(
         self, name: str, n: int, allow_key_reorder: bool = False, timeout: float = CALL_TIMEOUT_S
     ) -> int:
-        """Add partitions to a topic, which may be written and read meanwhile.
+        """Add partitions to a topic. The topic stays available for reads and writes.
 
-        Most keys belong to other partitions afterwards. Records that are there stay where they are, so they
-        are not ordered with later records of the same key. Each producer uses the new partitions after some
-        seconds. Consumers read them too, unless they were created with ``assign``. In a compacted topic, and
-        in a :meth:`table`, old values and deleted keys may come back, because the old records stay.
+        Afterwards, most keys map to different partitions. Existing records are not moved, so they are not
+        ordered relative to later records with the same key. Producers start using the new partitions within a
+        few seconds. Consumers read them too, unless they were created with ``assign``. In a compacted topic
+        or a :meth:`table`, old values and deleted keys may reappear, because the old records remain.
 
         Args:
-            name: the topic.
-            n: how many to add.
-            allow_key_reorder: confirms that records of a key may get out of order, or that none has a key.
-            timeout: seconds.
+            name: The topic's name.
+            n: The number of partitions to add.
+            allow_key_reorder: Confirms that records with the same key may be reordered, or that no record has
+                a key.
+            timeout: The timeout in seconds.
 
         Returns:
-            How many partitions the topic has now. All of them have leaders.
+            The topic's new number of partitions. All of them have leaders.
 
         Raises:
-            UnknownTopic, InvalidTopic, ConfigError: nothing was changed.
-            ConnectionLost, RequestTimeout: the partitions may have been added.
+            UnknownTopic, InvalidTopic, ConfigError: Nothing was changed.
+            ConnectionLost, RequestTimeout: The partitions may have been added.
         """
         return await self._alter(name, timeout, more_partitions=n, allow_key_reorder=allow_key_reorder)
 
     async def set_replication(
         self, name: str, replication_factor: int | str, timeout: float = CALL_TIMEOUT_S
     ) -> None:
-        """Change how many replicas each partition of a topic should have. The controller adds or removes them
-        later.
+        """Change a topic's replication factor. The controller adds or removes replicas in the background.
 
         Args:
-            name: the topic.
-            replication_factor: how many; "auto": 3 as soon as there are so many brokers, and never fewer than
-                there are now.
-            timeout: seconds.
+            name: The topic's name.
+            replication_factor: The number of replicas per partition. "auto" means 3 as soon as there are
+                enough brokers, and never reduces the current number.
+            timeout: The timeout in seconds.
 
         Raises:
-            UnknownTopic, InvalidTopic, ConfigError, InvalidReplicationFactor: nothing was changed.
-            ConnectionLost, RequestTimeout: the number may have been changed.
+            UnknownTopic, InvalidTopic, ConfigError, InvalidReplicationFactor: Nothing was changed.
+            ConnectionLost, RequestTimeout: The replication factor may have been changed.
         """
         await self._alter(name, timeout, replication_factor=replication_factor)
 
@@ -271,7 +279,7 @@ class TopicMethods(ClusterMethods):
         replication_factor: int | str | None = None,
         allow_key_reorder: bool = False,
     ) -> int:
-        """Change these numbers, unless they are None. Returns the topic's number of partitions."""
+        """Add partitions or change the replication factor, and return the topic's number of partitions."""
         check_timeout(timeout)
         factor = UNCHANGED if replication_factor is None else check_replication_factor(replication_factor)
         count = UNCHANGED
@@ -280,7 +288,7 @@ class TopicMethods(ClusterMethods):
                 raise ConfigError(f"n={more_partitions!r}: the number of new partitions is an integer from 1")
             topic = await self._cluster.topic(validate_topic_name(name), timeout=timeout)
             await self._cluster.metadata([name], timeout=timeout)
-            count = len(topic.partitions) + more_partitions  # the total, so that a retry adds none
+            count = len(topic.partitions) + more_partitions  # send the total, so that retries are idempotent
         request = AlterTopicRequest(validate_topic_name(name), count, factor, allow_key_reorder)
         async with self._cluster.suggesting_topic(name):
             answer, _ = await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
@@ -291,25 +299,26 @@ class TopicMethods(ClusterMethods):
     async def alter_topic(
         self, name: str, config: Mapping[str, Any] | TopicConfig, timeout: float = CALL_TIMEOUT_S
     ) -> dict[str, Any]:
-        """Change settings of a topic, which may be written and read meanwhile. Brokers use them at once. A
-        producer that is open learns of another ``max_message_bytes`` after some seconds. Until then it may
-        send batches as large as before.
+        """Change a topic's settings. The topic stays available for reads and writes.
 
-        ``segment_bytes`` cannot be changed, and ``flush`` not to or from "interval".
+        Brokers apply the new settings immediately. An open producer learns of a new ``max_message_bytes``
+        within a few seconds, and may send batches of the previous size until then.
+
+        ``segment_bytes`` cannot be changed, and ``flush`` cannot be changed to or from "interval".
 
         Args:
-            name: the topic.
-            config: the settings to change; None resets one to its default. See
+            name: The topic's name.
+            config: The settings to change. A value of None resets a setting to its default. See
                 :class:`raftlog.config.TopicConfig`.
-            timeout: seconds.
+            timeout: The timeout in seconds.
 
         Returns:
-            All of the topic's settings that are not defaults now.
+            All of the topic's non-default settings after the change.
 
         Raises:
-            UnknownTopic, InvalidTopic, ConfigError: nothing was changed.
-            NeedsUpgrade: the cluster has to be upgraded first, with :meth:`upgrade`.
-            ConnectionLost, RequestTimeout: the settings may have been changed.
+            UnknownTopic, InvalidTopic, ConfigError: Nothing was changed.
+            NeedsUpgrade: The cluster must be upgraded first, with :meth:`upgrade`.
+            ConnectionLost, RequestTimeout: The settings may have been changed.
         """
         from raftlog.config import TopicConfig
 
@@ -325,29 +334,32 @@ class TopicMethods(ClusterMethods):
         async with self._cluster.suggesting_topic(name):
             answer, _ = await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
         cache = self._cluster.cache
-        cache.version = max(cache.version, answer.version)  # so that no older settings are shown from now on
+        cache.version = max(cache.version, answer.version)  # never accept metadata from before this change
         return answer.config
 
     async def delete_records(
         self, topic: str, before: Before, timeout: float = CALL_TIMEOUT_S
     ) -> dict[TopicPartition, int]:
-        """Delete the oldest records of a topic. Nobody can read them any more when this returns. Their bytes
-        leave the disk as with retention, when all records of a segment are deleted.
+        """Delete the oldest records of a topic.
+
+        Once this method returns, the records can no longer be read. As with retention, disk space is freed
+        only when all records of a segment have been deleted.
 
         Args:
-            topic: its name.
-            before: "latest": delete all records that are there now. A time (an aware datetime, or
-                milliseconds since the epoch): those before the first record of that time or later. Offsets,
-                {(topic, partition): offset}: those below.
-            timeout: seconds.
+            topic: The topic's name.
+            before: Which records to delete. "latest" deletes all current records. A time (an aware datetime,
+                or milliseconds since the epoch) deletes everything before the first record at or after that
+                time. A mapping {(topic, partition): offset} deletes the records below these offsets.
+            timeout: The timeout in seconds.
 
         Returns:
-            The first offset that can still be read, of each partition concerned.
+            The first readable offset of each affected partition.
 
         Raises:
-            OffsetOutOfRange: a partition does not have so many records. Others may have lost theirs already.
-            UnknownTopic, UnknownPartition, InvalidTopic, ConfigError: nothing was deleted.
-            ConnectionLost, RequestTimeout: records may have been deleted.
+            OffsetOutOfRange: An offset is beyond the end of its partition. Records of other partitions may
+                already have been deleted.
+            UnknownTopic, UnknownPartition, InvalidTopic, ConfigError: Nothing was deleted.
+            ConnectionLost, RequestTimeout: Records may have been deleted.
         """
         check_timeout(timeout)
         views = (await self._cluster.topic(validate_topic_name(topic), timeout=timeout)).partitions
@@ -364,7 +376,7 @@ class TopicMethods(ClusterMethods):
     async def _deletion_ends(
         self, topic: str, views: Sequence[PartitionView], before: Before, timeout: float
     ) -> dict[TopicPartition, int]:
-        """The offset in each partition up to which records are to be deleted."""
+        """Resolve ``before`` to the offset below which records are deleted in each partition."""
         if isinstance(before, Mapping):
             named = {place_of(place): offset for place, offset in before.items()}
             for name, offset in named.items():
@@ -400,17 +412,18 @@ class TopicMethods(ClusterMethods):
     async def drain(
         self, brokers: Sequence[int], undo: bool = False, timeout: float = CALL_TIMEOUT_S
     ) -> None:
-        """Move all leaders, and then all replicas, away from brokers that will be removed. This is done when
-        :meth:`describe_cluster` shows no replicas on them. Brokers on nodes that Ray drains are drained
-        automatically.
+        """Move all leaders, and then all replicas, away from brokers that will be removed.
+
+        The drain is complete when :meth:`describe_cluster` shows no replicas on these brokers. When Ray
+        drains a node, its brokers are drained automatically.
 
         Args:
-            brokers: ids.
-            undo: keep the brokers, and let them get their share of replicas again.
-            timeout: seconds.
+            brokers: The ids of the brokers.
+            undo: Cancel the drain, so that the brokers get their share of replicas again.
+            timeout: The timeout in seconds.
 
         Raises:
-            ConfigError: there is no such broker.
+            ConfigError: One of the brokers does not exist.
             ConnectionLost, RequestTimeout.
         """
         check_timeout(timeout)
@@ -420,18 +433,19 @@ class TopicMethods(ClusterMethods):
         await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
 
     async def upgrade(self, level: int = 0, timeout: float = CALL_TIMEOUT_S) -> int:
-        """Raise the cluster's feature level, so that it uses what a new release brings. Every broker must run
-        that release, and the level cannot be lowered again.
+        """Raise the cluster's feature level, to enable the features of a new release.
+
+        Every broker must already run that release. The level cannot be lowered again.
 
         Args:
-            level: the feature level; 0: the newest that every broker knows.
-            timeout: seconds.
+            level: The new feature level, or 0 for the highest level that all brokers support.
+            timeout: The timeout in seconds.
 
         Returns:
             The cluster's feature level.
 
         Raises:
-            ConfigError: a broker does not know that level.
+            ConfigError: A broker does not support that level.
             ConnectionLost, RequestTimeout.
         """
         check_timeout(timeout)
@@ -442,10 +456,10 @@ class TopicMethods(ClusterMethods):
         return answer.level
 
     async def kafka_servers(self) -> str:
-        """What Kafka clients take as ``bootstrap.servers``: "host:port,host:port".
+        """Return the value of ``bootstrap.servers`` for Kafka clients, in the form "host:port,host:port".
 
         Raises:
-            ConfigError: the cluster was started without ``kafka_port``.
+            ConfigError: The cluster was started without ``kafka_port``.
         """
         answer = await self._cluster.metadata([], timeout=CALL_TIMEOUT_S)
         servers = [each.kafka for each in answer.brokers if each.kafka and each.state != "lost"]
@@ -454,11 +468,11 @@ class TopicMethods(ClusterMethods):
         return ",".join(servers)
 
     async def describe_cluster(self) -> ClusterDescription:
-        """Ask each broker for its state. A broker that does not answer is "lost"."""
+        """Describe the cluster and the state of each broker. A broker that does not respond is "lost"."""
         return (await self._survey(CALL_TIMEOUT_S))[0]
 
     async def _survey(self, timeout: float) -> tuple[ClusterDescription, list[TopicDescription]]:
-        """Describe the cluster and all of its topics, from the answers of all brokers."""
+        """Describe the cluster and all of its topics, using the status responses of all brokers."""
         answer = await self._cluster.metadata(None, timeout=timeout)
         statuses = await self._statuses(answer.brokers, None, answer.topics)
         rows = sorted(answer.topics, key=lambda row: row.name)
@@ -476,12 +490,12 @@ class TopicMethods(ClusterMethods):
     async def _statuses(
         self, brokers: Sequence[BrokerRow], topics: list[str] | None, rows: Sequence[TopicRow] = ()
     ) -> list[BrokerStatusResponse]:
-        """Ask brokers for their status; leave out those that do not answer.
+        """Request the status of these brokers, omitting those that do not respond.
 
         Args:
-            brokers: whom to ask.
-            topics: which topics they describe; None: all.
-            rows: these topics, as far as they are known.
+            brokers: The brokers to query.
+            topics: The names of the topics to report on, or None for all topics.
+            rows: The known metadata of these topics, whose partition count extends the timeout.
         """
         partitions = sum(len(row.partitions) for row in rows)
         timeout = STATUS_TIMEOUT_S + STATUS_TIMEOUT_PER_PARTITION_S * partitions
@@ -501,19 +515,19 @@ class TopicMethods(ClusterMethods):
 
 
 class Admin(TopicMethods, OfCluster):
-    """These methods for one client, and what only this package needs."""
+    """The topic administration methods bound to one cluster client, for the client's internal use."""
 
     def _warn_of_differences(self, asked: CreateTopicRequest, found: TopicRow) -> None:
-        """Users may create topics of dead letters and results beforehand, as they like them."""
+        """Do not warn, because users may pre-create dead-letter and result topics with their own settings."""
 
     async def survey(self, timeout: float) -> tuple[ClusterDescription, list[TopicDescription]]:
-        """Describe the cluster and all of its topics, from the answers of all brokers."""
+        """Describe the cluster and all of its topics, using the status responses of all brokers."""
         return await self._survey(timeout)
 
 
 def _checked(topic: str, config: Mapping[str, Any] | TopicConfig | None) -> TopicConfig:
-    """A topic's settings. A warning is logged if one looks like a slip."""
-    from raftlog.config import TopicConfig  # here, because it imports pydantic
+    """Validate a topic's settings, and log a warning if one of them looks like a mistake."""
+    from raftlog.config import TopicConfig  # imported lazily, because it imports pydantic
 
     checked = TopicConfig.model_validate(config)
     if checked.doubt is not None:

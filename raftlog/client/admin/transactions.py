@@ -1,5 +1,7 @@
-"""Administration of transactions: list and describe transactional ids, find open transactions, abort them.
-All of it is asynchronous and runs on the cluster client's loop."""
+"""Administration of transactions: list and describe transactional ids, and find and abort open transactions.
+
+All methods are asynchronous and run on the cluster client's event loop.
+"""
 
 from __future__ import annotations
 
@@ -22,48 +24,51 @@ from raftlog.record.types import TopicPartition
 
 
 class TransactionDescription(Description, frozen=True):
-    """One transactional id."""
+    """Describes a transactional id and its current transaction."""
 
     transactional_id: str
     state: str
-    """"empty", "ongoing", "prepare_commit", "prepare_abort", "complete_commit" or "complete_abort"."""
+    """The transaction's state: "empty", "ongoing", "prepare_commit", "prepare_abort", "complete_commit" or
+    "complete_abort".
+    """
     producer_id: int
     epoch: int
     timeout_ms: int
     start_ms: int
-    """When the open transaction began, in milliseconds since the epoch; 0: none is open."""
+    """The start of the open transaction in milliseconds since the epoch, or 0 if no transaction is open."""
     update_ms: int
     """When the state last changed, in milliseconds since the epoch."""
     partitions: list[TopicPartition]
-    """The partitions that the open transaction has enlisted. A deleted topic is named by its id."""
+    """The partitions that take part in the open transaction. A deleted topic appears under its id."""
     groups: list[str]
     coordinator: int | None
-    """Broker id of the coordinator."""
+    """The broker id of the transaction coordinator."""
     ending: tuple[int, int] | None = None
-    """(producer id, epoch) of a finished transaction, as long as not all partitions have its marker."""
+    """The (producer id, epoch) of a finished transaction whose marker has not yet reached all partitions."""
 
 
 class OpenTransaction(Description, frozen=True):
-    """An open transaction, beyond whose first record readers of committed records cannot read in a
-    partition."""
+    """A transaction that is open in a partition. ``read_committed`` consumers cannot read past its first
+    record.
+    """
 
     topic: str
     partition: int
     producer_id: int
     epoch: int
     first_offset: int
-    """The offset of its first record in the partition."""
+    """The offset of the transaction's first record in the partition."""
     start_ms: int
-    """When it wrote its first record there, in milliseconds since the epoch."""
+    """The time of the transaction's first write to the partition, in milliseconds since the epoch."""
     transactional_id: str | None
-    """None: the transaction hangs, because no coordinator knows it."""
+    """The transactional id, or None for a hanging transaction, which no coordinator knows."""
 
 
 class TransactionMethods(ClusterMethods):
-    """What a Log can do with transactions."""
+    """The methods of a Log that administer transactions."""
 
     async def transactions(self) -> list[TransactionDescription]:
-        """Ask for all transactional ids, in order, with their open transactions."""
+        """Describe all transactional ids and their open transactions, sorted by id."""
         topic = await self._topic()
         if topic is None:
             return []
@@ -77,7 +82,7 @@ class TransactionMethods(ClusterMethods):
         return sorted(found, key=lambda each: each.transactional_id)
 
     async def describe_transaction(self, transactional_id: str) -> TransactionDescription:
-        """Ask for one transactional id and its transaction.
+        """Describe one transactional id and its transaction.
 
         Raises:
             UnknownTransactionalId, ConnectionLost, RequestTimeout.
@@ -102,8 +107,8 @@ class TransactionMethods(ClusterMethods):
         await self._cluster.call_leader(view, request, timeout=timeout)
 
     async def open_transactions(self, topic: str) -> list[OpenTransaction]:
-        """Ask for the transactions that are open in a topic's partitions, and hold up readers of committed
-        records.
+        """List the transactions that are open in a topic's partitions, which block ``read_committed``
+        consumers.
 
         Raises:
             UnknownTopic, ConnectionLost, RequestTimeout.
@@ -111,7 +116,8 @@ class TransactionMethods(ClusterMethods):
         known = {
             identity: each.transactional_id
             for each in await self.transactions()
-            # an id whose transaction is ending has the next epoch already, or another producer id
+            # While a transaction is ending, its transactional id has already moved on to the next epoch or to
+            # another producer id.
             for identity in ((each.producer_id, each.epoch), (each.producer_id, each.epoch - 1), each.ending)
             if identity is not None
         }
@@ -141,10 +147,10 @@ class TransactionMethods(ClusterMethods):
     async def abort_hanging_transaction(
         self, topic: str, partition: int, producer_id: int, epoch: int, timeout: float = CALL_TIMEOUT_S
     ) -> None:
-        """Abort a transaction that is open in a partition and that no coordinator knows.
+        """Abort a hanging transaction, which is open in a partition but unknown to all coordinators.
 
         Raises:
-            InvalidTransaction: a coordinator knows it; use :meth:`abort_transaction`.
+            InvalidTransaction: A coordinator knows the transaction. Use :meth:`abort_transaction` instead.
             UnknownTopic, UnknownPartition, ConnectionLost, RequestTimeout.
         """
         target = partition_of(await self._cluster.topic(topic, timeout=timeout), partition)
@@ -158,8 +164,10 @@ class TransactionMethods(ClusterMethods):
     # -- where -----------------------------------------------------------------------------------------------
 
     async def _topic(self) -> TopicView | None:
-        """Return the topic ``__transactions``; None if there was never a transaction. Asking for the topic
-        itself would create it."""
+        """Return the topic ``__transactions``, or None if there has never been a transaction.
+
+        All topics are listed first, because requesting this topic by name would create it.
+        """
         answer = await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)
         if all(row.name != TRANSACTIONS_TOPIC for row in answer.topics):
             return None
@@ -180,11 +188,11 @@ class TransactionMethods(ClusterMethods):
 
 
 class TransactionAdmin(TransactionMethods, OfCluster):
-    """These methods for one client."""
+    """The transaction administration methods, bound to one cluster client."""
 
 
 def _producer_ids(transaction: TransactionDescription) -> set[int]:
-    """Return the producer ids under which its open or ending transactions have written."""
+    """Return the producer ids that a transactional id's open or ending transactions have used."""
     ending = transaction.ending
     return {transaction.producer_id} if ending is None else {transaction.producer_id, ending[0]}
 

@@ -1,5 +1,5 @@
-"""The asynchronous producer, consumer and table: how tasks use ``client.producer`` and ``client.consumer``,
-and wait for them.
+"""The asyncio producer, consumer and table, which wrap the cores in ``client.producer`` and
+``client.consumer``.
 
-Begin with ``producer``. ``raftlog.aio`` is the module for users.
+Start reading at ``producer``. Users import these classes from ``raftlog.aio``.
 """

@@ -1,4 +1,4 @@
-"""The asynchronous consumer: how a task uses and waits for ``client.consumer``."""
+"""The asyncio consumer, a thin wrapper that lets a task drive and await the core in ``client.consumer``."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ def exclusive(
     [Callable[Concatenate[Consumer, P], Coroutine[Any, Any, T]]],
     Callable[Concatenate[Consumer, P], Coroutine[Any, Any, T]],
 ]:
-    """Decorates a method of the consumer that only one task may call at a time.
+    """Return a decorator for consumer methods that only one task may call at a time.
 
     Args:
-        joins: the method needs the partitions that the group has assigned, and waits for the first ones.
+        joins: Whether the method must first wait for the group's initial partition assignment.
     """
 
     def decorate(
@@ -72,8 +72,10 @@ def exclusive(
 
 
 class Consumer(Handle, Generic[ValueT]):
-    """As :class:`raftlog.Consumer`; belongs to one task at a time. Made by
-    :meth:`raftlog.aio.Log.consumer`."""
+    """The asyncio version of :class:`raftlog.Consumer`, created by :meth:`raftlog.aio.Log.consumer`.
+
+    Only one task may use it at a time.
+    """
 
     def __init__(self, cluster: ClusterClient, topics: Sequence[str], config: ConsumerConfig) -> None:
         super().__init__("consumer")
@@ -83,18 +85,18 @@ class Consumer(Handle, Generic[ValueT]):
         self._use = ExclusiveUse()
 
     async def poll(self, timeout: float = 1.0, max_records: int | None = None) -> list[Record[ValueT]]:
-        """As :meth:`raftlog.Consumer.poll`."""
+        """Return the next records, or an empty list on timeout. See :meth:`raftlog.Consumer.poll`."""
         core = self._core
         records_max = core.config.max_poll_records if max_records is None else check_count(max_records)
         taken = await self._poll(timeout, partial(core.take, records_max))
-        self._assignment.undo = None  # now the caller has them
+        self._assignment.undo = None  # the records are handed over, so they must not be put back
         return taken
 
     async def poll_arrow(self, timeout: float = 1.0, max_records: int = ARROW_RECORDS) -> pa.Table:
-        """As :meth:`raftlog.Consumer.poll_arrow`."""
+        """Return the next records as an Arrow table. See :meth:`raftlog.Consumer.poll_arrow`."""
         take = partial(self._core.take_columns, check_count(max_records))
         table = (await self._poll(timeout, take)).table()
-        self._assignment.undo = None  # now the caller has it
+        self._assignment.undo = None  # the records are handed over, so they must not be put back
         return table
 
     @exclusive()
@@ -113,7 +115,7 @@ class Consumer(Handle, Generic[ValueT]):
                 await self._perform(core.in_group.commit_taken())
             if taken:
                 return taken
-            held.undo = None  # nothing was taken
+            held.undo = None  # no records were taken, so there is nothing to put back
             if deadline.over():
                 await asyncio.sleep(0)  # a task that polls in a loop must let other tasks run
                 return taken
@@ -132,7 +134,7 @@ class Consumer(Handle, Generic[ValueT]):
         restore_after_interrupt(self._assignment, was_inside=was_inside)
 
     async def _perform(self, actions: Actions[T]) -> T:
-        """Carry out actions, one after another, and return what their generator returns."""
+        """Perform each action that the generator yields, and return the generator's return value."""
         try:
             action = next(actions)
             while True:
@@ -165,17 +167,20 @@ class Consumer(Handle, Generic[ValueT]):
                 return await action
 
     def __aiter__(self) -> AsyncIterator[Record[ValueT]]:
-        """Record after record, for ever; ends when the consumer is closed."""
+        """Iterate over the records until the consumer is closed."""
         return self.records()
 
     def records(
         self, until: Literal["end"] | None = None, idle_timeout: float | None = None
     ) -> AsyncIterator[Record[ValueT]]:
-        """As :meth:`raftlog.Consumer.records`. A timeout around ``anext`` does not end the iteration."""
+        """Iterate over the records. See :meth:`raftlog.Consumer.records`.
+
+        A timeout around ``anext`` does not end the iteration.
+        """
         return Records(self, until, idle_timeout)
 
     async def assignment(self) -> list[TopicPartition]:
-        """As :meth:`raftlog.Consumer.assignment`."""
+        """Return the assigned partitions. See :meth:`raftlog.Consumer.assignment`."""
         if not self._core.started:
             await self._begin()
         if self._usable:
@@ -184,83 +189,85 @@ class Consumer(Handle, Generic[ValueT]):
 
     @exclusive(joins=True)
     async def position(self, partition: PartitionName) -> int:
-        """As :meth:`raftlog.Consumer.position`."""
+        """Return the offset of the next record. See :meth:`raftlog.Consumer.position`."""
         return await self._perform(self._core.position(partition))
 
     @exclusive(joins=True)
     async def seek(self, partition: PartitionName, offset: int) -> None:
-        """As :meth:`raftlog.Consumer.seek`."""
+        """Continue reading at an offset. See :meth:`raftlog.Consumer.seek`."""
         self._core.seek(partition, offset)
 
     @exclusive(joins=True)
     async def seek_to_beginning(self, *partitions: PartitionNames) -> None:
-        """As :meth:`raftlog.Consumer.seek_to_beginning`."""
+        """Continue reading at the first record. See :meth:`raftlog.Consumer.seek_to_beginning`."""
         self._core.seek_to_beginning(partitions)
 
     @exclusive(joins=True)
     async def seek_to_end(self, *partitions: PartitionNames) -> None:
-        """As :meth:`raftlog.Consumer.seek_to_end`."""
+        """Continue reading after the last record. See :meth:`raftlog.Consumer.seek_to_end`."""
         self._core.seek_to_end(partitions)
 
     @exclusive(joins=True)
     async def seek_to_time(self, timestamp: int | datetime, *partitions: PartitionNames) -> None:
-        """As :meth:`raftlog.Consumer.seek_to_time`."""
+        """Continue reading at a point in time. See :meth:`raftlog.Consumer.seek_to_time`."""
         await self._perform(self._core.seek_to_time(timestamp, partitions))
 
     @exclusive(joins=True)
     async def seek_to_committed(self, *partitions: PartitionNames) -> None:
-        """As :meth:`raftlog.Consumer.seek_to_committed`."""
+        """Continue reading at the committed offsets. See :meth:`raftlog.Consumer.seek_to_committed`."""
         self._core.in_group.seek_to_committed(partitions)
 
     @exclusive()
     async def commit(
         self, offsets: Mapping[PartitionName, Offset] | None = None, timeout: float = LOOKUP_TIMEOUT_S
     ) -> None:
-        """As :meth:`raftlog.Consumer.commit`."""
+        """Commit offsets. See :meth:`raftlog.Consumer.commit`."""
         await self._perform(self._core.in_group.commit(offsets, check_timeout(timeout)))
         if offsets is None:
             await self._perform(self._core.update_assignment())
 
     @exclusive()
     async def committed(self, partition: PartitionName) -> int | None:
-        """As :meth:`raftlog.Consumer.committed`."""
+        """Return the group's committed offset, if any. See :meth:`raftlog.Consumer.committed`."""
         found = await self._core.in_group.committed(partition)
         return None if found is None else found.offset
 
     @exclusive()
     async def committed_metadata(self, partition: PartitionName) -> str | None:
-        """As :meth:`raftlog.Consumer.committed_metadata`."""
+        """Return the committed offset's metadata. See :meth:`raftlog.Consumer.committed_metadata`."""
         found = await self._core.in_group.committed(partition)
         return None if found is None else found.metadata
 
     @property
     def member(self) -> MemberIdentity:
-        """As :attr:`raftlog.Consumer.member`."""
+        """The consumer's current identity in its group. See :attr:`raftlog.Consumer.member`."""
         return self._core.in_group.member.identity
 
     def positions_for_commit(self) -> dict[TopicPartition, tuple[int, int]]:
-        """As :meth:`raftlog.Consumer.positions_for_commit`."""
+        """Return the positions for a transaction to commit. See
+        :meth:`raftlog.Consumer.positions_for_commit`.
+        """
         self._check_open()
         restore_after_interrupt(self._assignment, was_inside=self._use.user is asyncio.current_task())
         return self._core.in_group.positions()
 
     @exclusive(joins=True)
     async def pause(self, *partitions: PartitionNames) -> None:
-        """As :meth:`raftlog.Consumer.pause`."""
+        """Stop returning records from these partitions. See :meth:`raftlog.Consumer.pause`."""
         self._core.pause(partitions)
 
     @exclusive(joins=True)
     async def resume(self, *partitions: PartitionNames) -> None:
-        """As :meth:`raftlog.Consumer.resume`."""
+        """Resume paused partitions. See :meth:`raftlog.Consumer.resume`."""
         self._core.resume(partitions)
 
     @exclusive(joins=True)
     async def lag(self) -> dict[TopicPartition, int]:
-        """As :meth:`raftlog.Consumer.lag`."""
+        """Return the lag of each assigned partition. See :meth:`raftlog.Consumer.lag`."""
         return await self._perform(self._core.lag())
 
     async def close(self) -> None:
-        """As :meth:`raftlog.Consumer.close`; from any task."""
+        """Stop reading and leave the group. Any task may call this. See :meth:`raftlog.Consumer.close`."""
         try:
             if self._usable and self._core.rebalance is not None:
                 await self._revoke_all()
@@ -297,12 +304,12 @@ class Consumer(Handle, Generic[ValueT]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is not None and self._core.rebalance is not None:
-            self._core.rebalance.auto_commits = False  # the records in hand were not processed
+            self._core.rebalance.auto_commits = False  # the last records may not have been processed
         await self.close()
 
 
 class Records(Iteration, AsyncIterator[Record]):
-    """The iterator of :meth:`Consumer.records`."""
+    """The iterator that :meth:`Consumer.records` returns."""
 
     __slots__ = ("_consumer",)
 
@@ -327,7 +334,7 @@ class Records(Iteration, AsyncIterator[Record]):
         """Wait for the next records.
 
         Raises:
-            StopAsyncIteration: there are none.
+            StopAsyncIteration: The iteration has ended.
         """
         if self._ends_here():
             raise StopAsyncIteration

@@ -1,4 +1,4 @@
-"""The asynchronous producer: how a task uses and waits for ``client.producer``."""
+"""The asyncio producer, a thin wrapper that lets a task drive and await the core in ``client.producer``."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _cores: weakref.WeakSet[ProducerCore] = weakref.WeakSet()
 
 
 class Producer(Handle):
-    """As :class:`raftlog.Producer`; made by :meth:`Log.producer`."""
+    """The asyncio version of :class:`raftlog.Producer`, created by :meth:`Log.producer`."""
 
     def __init__(self, cluster: ClusterClient, config: ProducerConfig) -> None:
         super().__init__("producer")
@@ -57,8 +57,10 @@ class Producer(Handle):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Delivery:
-        """As :meth:`raftlog.Producer.send`. It only waits for room in the buffer; await the Delivery for the
-        acknowledgement."""
+        """Buffer one record. See :meth:`raftlog.Producer.send`.
+
+        This method waits only for buffer space. Await the returned Delivery to wait for the acknowledgement.
+        """
         if not self._usable:
             self._check_open()
         result = self._core.send(topic, value, key, headers, partition, timestamp_ms)
@@ -88,7 +90,7 @@ class Producer(Handle):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> BatchDelivery:
-        """As :meth:`raftlog.Producer.send_batch`. It only waits for room in the buffer."""
+        """Buffer many records, waiting only for buffer space. See :meth:`raftlog.Producer.send_batch`."""
         self._check_open()
         core = self._core
         if not core.knows_topic(topic):
@@ -103,8 +105,11 @@ class Producer(Handle):
         return BatchDelivery(batches)
 
     def transaction(self) -> Transaction:
-        """As :meth:`raftlog.Producer.transaction`. The first transaction takes over the transactional id,
-        unless ``async with`` has done so for the producer."""
+        """Create a transaction. See :meth:`raftlog.Producer.transaction`.
+
+        The first transaction takes over the transactional id, unless the producer's ``async with`` already
+        did.
+        """
         self._check_open()
         self._manager  # noqa: B018  raises ConfigError if there is none
         return Transaction(self)
@@ -114,7 +119,9 @@ class Producer(Handle):
         return self._core.transaction_manager
 
     async def flush(self, timeout: float | None = None) -> None:
-        """As :meth:`raftlog.Producer.flush`."""
+        """Wait until all buffered records are acknowledged or have failed. See
+        :meth:`raftlog.Producer.flush`.
+        """
         self._check_open()
         await self._flush(timeout)
 
@@ -128,7 +135,7 @@ class Producer(Handle):
         self._core.raise_failures()
 
     async def close(self, timeout: float | None = None) -> None:
-        """As :meth:`raftlog.Producer.close`."""
+        """Flush and close the producer. See :meth:`raftlog.Producer.close`."""
         self._begin_close()
         core = self._core
         if core.closed or not self._is_of_this_process():
@@ -152,7 +159,7 @@ class Producer(Handle):
 
     async def __aenter__(self) -> Self:
         self._check_open()
-        if self._core.transactions is not None:  # fences the producer that had the transactional id before
+        if self._core.transactions is not None:  # fence the previous owner of the transactional id
             await self._core.transactions.recover(self._core.max_block_s)
         return self
 
@@ -164,13 +171,15 @@ class Producer(Handle):
 
 
 class Transaction:
-    """As :class:`raftlog.client.sync.producer.Transaction`; use it in an ``async with``."""
+    """The asyncio version of :class:`raftlog.client.sync.producer.Transaction`. Use it with
+    ``async with``.
+    """
 
     def __init__(self, producer: Producer) -> None:
         self._producer = producer
 
     async def begin(self) -> Self:
-        """As :meth:`raftlog.client.sync.producer.Transaction.begin`."""
+        """Begin the transaction. See :meth:`raftlog.client.sync.producer.Transaction.begin`."""
         producer, manager = self._producer, self._producer._manager
         producer._check_open()
         while not manager.begin():
@@ -187,8 +196,10 @@ class Transaction:
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Delivery:
-        """As :meth:`raftlog.client.sync.producer.Transaction.send`. It only waits for room in the
-        buffer."""
+        """Buffer one record in the transaction, waiting only for buffer space.
+
+        See :meth:`raftlog.client.sync.producer.Transaction.send`.
+        """
         self._check_current()
         return await self._producer.send(topic, value, key, headers, partition, timestamp_ms)
 
@@ -200,13 +211,18 @@ class Transaction:
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> BatchDelivery:
-        """As :meth:`raftlog.client.sync.producer.Transaction.send_batch`. It only waits for room in
-        the buffer."""
+        """Buffer many records in the transaction, waiting only for buffer space.
+
+        See :meth:`raftlog.client.sync.producer.Transaction.send_batch`.
+        """
         self._check_current()
         return await self._producer.send_batch(topic, values, keys, partition, timestamp_ms)
 
     async def send_offsets(self, consumer: Consumer) -> None:
-        """As :meth:`raftlog.client.sync.producer.Transaction.send_offsets`."""
+        """Commit the consumer's positions as part of the transaction.
+
+        See :meth:`raftlog.client.sync.producer.Transaction.send_offsets`.
+        """
         self._check_current()
         try:
             member, positions = positions_of(consumer)
@@ -216,18 +232,21 @@ class Transaction:
         await self._producer._manager.send_offsets(member, positions)
 
     async def finish(self, *tasks: QueueTask) -> None:
-        """As :meth:`raftlog.client.sync.producer.Transaction.finish`."""
+        """Finish queue tasks as part of the transaction.
+
+        See :meth:`raftlog.client.sync.producer.Transaction.finish`.
+        """
         self._check_current()
         await finish_in(self._producer._core, tasks)
 
     async def commit(self, timeout: float | None = None) -> None:
-        """As :meth:`raftlog.client.sync.producer.Transaction.commit`."""
+        """Commit the transaction. See :meth:`raftlog.client.sync.producer.Transaction.commit`."""
         self._check_current()
         await self._producer._manager.commit(timeout)
         self._producer._transaction = None
 
     async def abort(self, timeout: float | None = None) -> None:
-        """As :meth:`raftlog.client.sync.producer.Transaction.abort`."""
+        """Abort the transaction. See :meth:`raftlog.client.sync.producer.Transaction.abort`."""
         self._check_current()
         await self._producer._manager.abort(timeout)
         self._producer._transaction = None
@@ -243,7 +262,7 @@ class Transaction:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._producer._transaction is not self:
-            return  # the block has ended it
+            return  # the with block already committed or aborted
         if error is not None:
             await self._abort_quietly()
             return
@@ -256,7 +275,7 @@ class Transaction:
             raise
 
     async def _abort_quietly(self) -> None:
-        """Abort, and only log a failure: the error that is being raised says more."""
+        """Abort the transaction, and only log a failure so that it does not hide the original exception."""
         try:
             await self.abort()
         except RaftlogError as failure:

@@ -1,4 +1,4 @@
-"""The asynchronous table: ``client.consumer.table_follower`` on the user's event loop."""
+"""The asyncio table, which runs ``client.consumer.table_follower`` on the user's event loop."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from raftlog.serde import Serde
 
 
 class Table(TableView):
-    """As :class:`raftlog.Table`. Use it in an ``async with``, which waits until the topic is loaded; then
-    lookups need no ``await``. Made by :meth:`raftlog.aio.Log.table`."""
+    """The asyncio version of :class:`raftlog.Table`, created by :meth:`raftlog.aio.Log.table`.
+
+    Use it with ``async with``, which waits until the topic is loaded. Lookups then need no ``await``.
+    """
 
     def __init__(
         self, cluster: ClusterClient, topic: str, value_deserializer: Any, key_serde: Serde[Any] | None
@@ -58,15 +60,15 @@ class Table(TableView):
     async def catch_up(
         self, record: RecordMetadata | BatchRange | None = None, timeout: float | None = 30.0
     ) -> None:
-        """As :meth:`raftlog.Table.catch_up`."""
+        """Wait until the table is up to date. See :meth:`raftlog.Table.catch_up`."""
         await (await self._load()).catch_up(record, timeout)
 
     async def lag(self) -> dict[TopicPartition, int]:
-        """As :meth:`raftlog.Table.lag`."""
+        """Return the table's lag in each partition. See :meth:`raftlog.Table.lag`."""
         return await (await self._load()).lag()
 
     async def close(self) -> None:
-        """As :meth:`raftlog.Table.close`."""
+        """Stop following the topic. See :meth:`raftlog.Table.close`."""
         self._closed = True
         if self._follower is not None:
             await self._follower.close()

@@ -1,4 +1,4 @@
-"""Refuses what users have given if no request can carry it."""
+"""Rejects user arguments that cannot be encoded in a request."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ _FIELD: Final = re.compile(r" - at `\$\[(\d+)\].*")
 
 
 def is_offset(given: object) -> TypeGuard[int]:
-    """Whether a record can have this offset."""
+    """Return whether the value is a valid record offset."""
     return isinstance(given, int) and not isinstance(given, bool) and 0 <= given <= _OFFSET_MAX
 
 
 def check_request(request: msgspec.Struct) -> None:
-    """Raise ConfigError if brokers could not read a request. They would close the connection, and the client
-    would repeat the request until its time is over."""
+    """Raise ConfigError if brokers would be unable to decode the request.
+
+    Without this check, the broker would close the connection and the client would retry until its timeout.
+    """
     try:
         msgspec.msgpack.decode(msgspec.msgpack.encode(request), type=type(request))
     except msgspec.ValidationError as error:
@@ -34,7 +36,7 @@ def check_request(request: msgspec.Struct) -> None:
 
 
 def _name_field(request: Any, error: str) -> str:
-    """A message with the name of the wrong field, of which msgspec has the number."""
+    """Rewrite a msgspec error message so that it names the invalid field instead of giving its index."""
     found = _FIELD.search(error)
     if found is None:
         return error

@@ -1,9 +1,9 @@
-"""The client of a cluster: its metadata, its connections, and requests to partitions' leaders.
+"""The cluster client, which holds the metadata and the connections, and sends requests to partition leaders.
 
-One loop finds the leaders of all partitions that need one (:meth:`ClusterClient._seek`). It asks all brokers
-that host such partitions at once, and merges their answers by the rules of ``metadata_cache``. A partition is
-done when there is an open connection to its leader. So when a broker dies, the leaders of its hundreds of
-partitions are found together.
+A single task finds the leaders of all partitions that need one (:meth:`ClusterClient._seek`). It queries all
+brokers that host these partitions concurrently, and merges their responses by the rules in
+``metadata_cache``. The search for a partition ends once there is an open connection to its leader. When a
+broker dies, the new leaders of its hundreds of partitions are therefore found together.
 """
 
 from __future__ import annotations
@@ -51,26 +51,32 @@ R = TypeVar("R", bound=msgspec.Struct)
 
 REQUEST_TIMEOUT_S: Final = 10.0
 ASK_S: Final = 0.25
-"""How long one round of requests for leaders waits for answers."""
+"""How long one round of leader lookups waits for responses."""
 _ASK_ALL_MAX: Final = 8
-"""If more brokers host partitions without a known leader, only some are asked at a time."""
+"""If more brokers than this host partitions with an unknown leader, each lookup round queries only a
+subset.
+"""
 UNKNOWN_TOPIC_GRACE_S: Final = 0.3
-"""How long the client asks again for an unknown topic, which may have been created a moment ago through
-another broker."""
+"""How long the client keeps retrying the lookup of an unknown topic, which may just have been created through
+another broker.
+"""
 METADATA_AGE_S: Final = 10.0
 """Metadata is refreshed at this interval even if nothing fails."""
 LATE_ANSWER_S: Final = 0.5
-"""If a leader has not answered after this time, the client asks who leads now
-(:meth:`ClusterClient.refresh_soon`)."""
+"""If a leader has not responded after this time, the client checks whether the leader has changed
+(:meth:`ClusterClient.refresh_soon`).
+"""
 WATCH_S: Final = 0.25
-"""How often callers check for late answers."""
+"""The interval at which callers check for overdue responses."""
 
 _ANSWER_S: Final = 1.0
-"""Longer than this no answer is waited for before the next refresh: that broker may be gone."""
+"""The longest time that a metadata refresh waits for a response before the next refresh may start. The
+queried brokers may be down.
+"""
 _REFRESH_FROM: Final = 3
-"""How many brokers are asked for outdated metadata at the same time."""
+"""The number of brokers that a metadata refresh queries concurrently."""
 LEAVE_S: Final = 30.0
-"""How long ``close`` waits for producers that the user has not closed, and as long for other handles."""
+"""How long ``close`` waits for producers that the user left open. Other handles get the same time again."""
 
 LeadersChanged = Callable[[list[PartitionView]], None]
 
@@ -79,18 +85,18 @@ class Delivering(Protocol):
     """A producer that may have undelivered records."""
 
     async def leave(self, timeout: float | None = None) -> None:
-        """Deliver them and close; drop what is left after ``timeout`` seconds."""
+        """Deliver the buffered records and close, dropping any that remain after ``timeout`` seconds."""
 
 
 class ClusterClient:
     """Metadata cache, connections and leader discovery, on one event loop.
 
     Args:
-        runtime: network, Random and wall clock.
-        bootstrap: the cluster's id and secret, and the first addresses.
-        client_id: the name of this client in the brokers' logs and in ``ClusterInUse``.
-        refresh: returns a new bootstrap; called when no known address answers.
-        identities: the pool of producer ids; default: one for this client alone.
+        runtime: The network, random number generator and wall clock.
+        bootstrap: The cluster's id and secret, and the initial broker addresses.
+        client_id: The name of this client in the brokers' logs and in ``ClusterInUse``.
+        refresh: Returns a new bootstrap. It is called when no known address responds.
+        identities: The pool of reusable producer ids. By default the client has its own pool.
         role: "client" or "controller".
     """
 
@@ -113,51 +119,58 @@ class ClusterClient:
         self.metadata_view = PartitionView("metadata", b"", 0, PartitionRow(replicas=[]))
         """The metadata group, treated as a partition, because its leader is found in the same way."""
         self.commit_orders: Final = itertools.count(1)
-        """Numbers for offset commits; see ``OffsetCommitRequest.order``."""
+        """Generates sequence numbers for offset commits. See ``OffsetCommitRequest.order``."""
         self.fetch_sessions: Final = itertools.count(1)
-        """Numbers for the fetch sessions of all consumers, which share connections."""
+        """Generates fetch session ids. All consumers draw from this counter because they share
+        connections.
+        """
         self.leaders_changed: dict[LeadersChanged, None] = {}
-        """Called with the partitions that have another leader, those that known topics have got, and those of
-        deleted topics. No set, whose order would differ from run to run."""
+        """Callbacks that receive the partitions whose leader changed, that were added to a known topic, or
+        whose topic was deleted. This is a dict rather than a set so that the call order is deterministic.
+        """
         self.producers: dict[Delivering, None] = {}
         """The producers that are not closed."""
         self.dependents: Final = Dependents()
         self.metadata_age_s = METADATA_AGE_S
         self.last_error: RaftlogError | None = None
-        """The last error because of which no broker could be reached."""
+        """The most recent error from a failed attempt to reach any broker."""
         self.suggestions: Suggestions | None = None
-        """Set for the clients of users' programs, where a person reads the errors."""
+        """Suggests similar names for unknown topics and groups. Set only for users' clients, whose errors
+        people read.
+        """
         self.full_disk: Final = FullDisk(runtime.wall_ms)
         self.leaderless = Leaderless(bootstrap.name)
         self._unanswered: set[int] = set()
-        """Brokers of a large cluster that were asked for leaders."""
+        """The brokers with a leader lookup in flight. This is tracked only in large clusters."""
         self._seekers: dict[PartitionView, list[asyncio.Future[RpcConnection]]] = {}
         self._seek_wakeup = asyncio.Event()
         self._seek_afresh = False
         self._seek_task: asyncio.Task[None] | None = None
         self._outdated: set[str] = set()
         self._seen: dict[int, tuple[RpcConnection, list[str], int]] = {}
-        """Broker id -> (connection, topics, state) of its last answer to a refresh."""
+        """The connection, topics and state token of each broker's last response to a refresh, by broker
+        id.
+        """
         self._refreshes = False
         self._age_timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closed = False
         self.ending: object = None
-        """An object that closes this client at the end of its event loop, if nobody does it before."""
+        """Holds the object that closes this client when its event loop ends, unless it was closed earlier."""
 
     # -- metadata --------------------------------------------------------------------------------------------
 
     async def topic(self, name: str, *, timeout: float) -> TopicView:
-        """Return a topic from the cache, or ask brokers for it.
+        """Return a topic from the cache, or look it up at the brokers.
 
         Args:
-            timeout: seconds.
+            timeout: The timeout in seconds.
 
         Raises:
-            InvalidTopic: there can be no such topic.
-            UnknownTopic: there is no such topic, according to up-to-date answers over UNKNOWN_TOPIC_GRACE_S.
-            PermissionDenied: the user may not know whether there is one.
-            ConnectionLost, RequestTimeout: no broker answers in time.
+            InvalidTopic: The name is not a valid topic name.
+            UnknownTopic: Up-to-date brokers reported for UNKNOWN_TOPIC_GRACE_S that the topic does not exist.
+            PermissionDenied: The user is not allowed to describe the topic.
+            ConnectionLost, RequestTimeout: No broker responds in time.
         """
         known = self.cache.topics.get(name)
         if known is not None:
@@ -189,8 +202,11 @@ class ClusterClient:
             return await retry(look, random=self.runtime.random, deadline=deadline, retriable=worth_it)
 
     def suggesting_topic(self, name: str) -> contextlib.AsyncExitStack:
-        """If the block finds no topic of this name, let its error name the one that may have been meant. This
-        is no asynchronous generator: none may begin while a loop ends, and delivers what is left."""
+        """Return a context manager that adds a "did you mean" hint to an UnknownTopic error for this name.
+
+        This is deliberately not an async generator. Topics are still looked up while a closing event loop
+        delivers its last records, and no async generator may start at that point.
+        """
 
         async def suggest(_kind: object, error: BaseException | None, _trace: object) -> None:
             if isinstance(error, UnknownTopic) and self.suggestions is not None:
@@ -203,20 +219,24 @@ class ClusterClient:
         return stack
 
     async def _list_topics(self) -> list[str]:
-        """The cache does not learn of them: it would refresh them all from then on."""
+        """List all topic names without caching the topics, because cached topics are refreshed forever
+        after.
+        """
         connection = await self.connections.any()
         answer, _ = await connection.call(MetadataRequest(None, 0, True), (), timeout=REQUEST_TIMEOUT_S)
         return [row.name for row in answer.topics if not row.internal]
 
     async def same_topic(self, name: str, topic_id: bytes, *, timeout: float) -> TopicView:
-        """Return the topic from which offsets were taken. They mean nothing in the next one of its name.
+        """Return the topic with this name, after checking that it still has the given topic id.
+
+        Offsets from a deleted topic are meaningless in a new topic of the same name.
 
         Raises:
-            UnknownTopic: it was deleted.
-            And as :meth:`topic`.
+            UnknownTopic: The topic was deleted.
+            Any error that :meth:`topic` raises.
         """
         view = await self.topic(name, timeout=timeout)
-        if view.topic_id != topic_id:  # another client may have found it, and know more
+        if view.topic_id != topic_id:  # the id may come from a client with newer metadata
             await self.metadata([name], timeout=timeout)
             view = await self.topic(name, timeout=timeout)
         if view.topic_id != topic_id:
@@ -233,15 +253,17 @@ class ClusterClient:
         return partition_of(view, index)
 
     async def metadata(self, topics: list[str] | None = None, *, timeout: float) -> MetadataResponse:
-        """Ask any broker for metadata. Answers that are older than the cache are not accepted, because a
-        broker that has just been started may be behind.
+        """Request metadata from any broker.
+
+        Responses that are older than the cache are rejected, because a broker that has just started may be
+        behind.
 
         Args:
-            topics: names; None asks for all topics.
-            timeout: seconds.
+            topics: The topic names, or None for all topics.
+            timeout: The timeout in seconds.
 
         Raises:
-            Busy, ConnectionLost, RequestTimeout: no broker has answered with up-to-date metadata in time.
+            Busy, ConnectionLost, RequestTimeout: No broker responded with up-to-date metadata in time.
         """
         deadline = asyncio.get_running_loop().time() + timeout
 
@@ -256,13 +278,15 @@ class ClusterClient:
     async def _ask_all(
         self, first: RpcConnection, topics: list[str] | None, timeout: float
     ) -> MetadataResponse:
-        """Ask the first broker, then all others that are connected; return the newest answer within ASK_S."""
+        """Request metadata from ``first`` and then from all connected brokers, and return the newest response
+        that arrives within ASK_S.
+        """
         answers = [await self._ask_one(first, topics, timeout)]
         for broker in self.connections.links:
             self.connections.dial(broker)
 
         async def ask(connection: RpcConnection) -> None:
-            with contextlib.suppress(RaftlogError):  # other brokers are asked too
+            with contextlib.suppress(RaftlogError):  # another broker may still respond
                 answers.append(await self._ask_one(connection, topics, REQUEST_TIMEOUT_S))
 
         await asyncio.wait(
@@ -304,10 +328,10 @@ class ClusterClient:
                 tell(changed)
 
     def topic_created(self, row: TopicRow, version: int) -> TopicView:
-        """Take note of a topic as the metadata group's leader has described it, and return it.
+        """Cache a newly created topic as the metadata leader described it, and return its view.
 
         Raises:
-            UnknownTopic: it was deleted since.
+            UnknownTopic: The topic has already been deleted again.
         """
         self._tell(self.cache.learn(row, version))
         self._settle()
@@ -317,7 +341,7 @@ class ClusterClient:
         return found
 
     def topic_deleted(self, name: str, version: int) -> None:
-        """Take note that there is no such topic, according to the metadata group's leader."""
+        """Remove a topic from the cache, after the metadata leader has confirmed its deletion."""
         self._tell(self.cache.forget([name], version))
         self._settle()
 
@@ -338,14 +362,16 @@ class ClusterClient:
             self.spawn(self._refresh())
 
     async def _refresh(self) -> None:
-        """Send one request for all outdated topics, and the next one a while later. Hundreds of consumers may
-        miss the answers of busy leaders at the same time, and a request for each of them would keep the
-        brokers busy."""
+        """Refresh all outdated topics in one request, and pause before the next refresh.
+
+        Hundreds of consumers may find responses from busy leaders overdue at the same time. A separate
+        request for each of them would add to the brokers' load.
+        """
         loop = asyncio.get_running_loop()
         try:
             while self._outdated:
                 names, self._outdated = sorted(self._outdated), set()
-                # One broker may never answer, or not know that another one leads now.
+                # Query several brokers: a single one may never respond, or may not know the new leader.
                 connections = self.connections.open_ones()
                 begin = loop.time()
                 asked = [
@@ -357,18 +383,19 @@ class ClusterClient:
                 if not connections:
                     asked.append(self.spawn(self._connect_and_ask(names)))
                 await asyncio.sleep(WATCH_S)
-                # Thousands of partitions take a busy broker a while: then ask less often.
+                # A busy broker takes a while to describe thousands of partitions, so the pause grows with the
+                # response time.
                 await asyncio.wait(asked, timeout=_ANSWER_S, return_when=asyncio.FIRST_COMPLETED)
                 await asyncio.sleep(loop.time() - begin - WATCH_S)
         finally:
             self._refreshes = False
 
     async def _ask_for_news(self, connection: RpcConnection, topics: list[str]) -> None:
-        """Ask a broker what has changed since it was last asked for the same topics."""
+        """Request the metadata that has changed since this broker last responded for the same topics."""
         broker_id = connection.peer.broker_id
         before = self._seen.get(broker_id)
         seen = before[2] if before is not None and before[:2] == (connection, topics) else 0
-        with contextlib.suppress(RaftlogError):  # other brokers are asked too
+        with contextlib.suppress(RaftlogError):  # another broker may still respond
             answer = await self._ask_one(connection, topics, REQUEST_TIMEOUT_S, seen)
             self._seen[broker_id] = connection, topics, answer.state
             self._settle()
@@ -387,8 +414,11 @@ class ClusterClient:
         *,
         timeout: float,
     ) -> tuple[R, memoryview]:
-        """Send a request on a connection and wait for the response. If there is none, the connection is
-        closed, because TCP may need minutes to notice that it is dead."""
+        """Send a request on a connection and wait for the response.
+
+        If the request times out, the connection is closed, because TCP may take minutes to detect a dead
+        peer.
+        """
         try:
             return await connection.call(request, payload, timeout=min(timeout, REQUEST_TIMEOUT_S))
         except RequestTimeout:
@@ -399,12 +429,14 @@ class ClusterClient:
             raise
 
     async def call_any(self, request: Request[R], *, timeout: float) -> R:
-        """Send a request to any broker, and retry until ``timeout`` seconds are over. A broker that fails,
-        which may be cut off from the others, is asked again only after all others.
+        """Send a request to any broker, and retry for up to ``timeout`` seconds.
+
+        A broker that fails may be partitioned from the others, so it is retried only after all others were
+        tried.
 
         Raises:
-            ConfigError: no broker could read the request.
-            RaftlogError: the error of the last attempt.
+            ConfigError: The request contains values that brokers cannot decode.
+            RaftlogError: The error of the last attempt.
         """
         check_request(request)
         deadline = asyncio.get_running_loop().time() + timeout
@@ -431,12 +463,11 @@ class ClusterClient:
         timeout: float,
         retriable: Callable[[BaseException], bool] = is_retriable,
     ) -> tuple[R, memoryview]:
-        """Send a request to the leader of a partition. Find the leader, and retry, until ``timeout`` seconds
-        are over.
+        """Find the leader of a partition and send it a request, retrying for up to ``timeout`` seconds.
 
         Raises:
-            ConfigError: no broker could read the request.
-            RaftlogError: the error of the last attempt.
+            ConfigError: The request contains values that brokers cannot decode.
+            RaftlogError: The error of the last attempt.
         """
         check_request(request)
         loop = asyncio.get_running_loop()
@@ -460,12 +491,14 @@ class ClusterClient:
     # -- who leads -------------------------------------------------------------------------------------------
 
     def route(self, view: PartitionView) -> RpcConnection | None:
-        """Return the open connection to the partition's leader; None if there is none, or no known leader."""
+        """Return the open connection to the partition's leader, or None if the leader is unknown or not
+        connected.
+        """
         link = self.connections.links.get(view.leader)
         return None if link is None else link.open()
 
     def note_refusal(self, view: PartitionView, connection: RpcConnection, error: RaftlogError) -> None:
-        """Note that a broker does not lead the partition, and which broker it says does."""
+        """Record that a broker does not lead the partition, and apply the leader hint from its error."""
         hint, term = error.details.get("leader"), error.details.get("term")
         known_term = view.term if term is None else int(term)
         view.deny(connection.peer.broker_id, known_term)
@@ -473,8 +506,10 @@ class ClusterClient:
             view.learn(int(hint), known_term)
 
     def seek_leader(self, view: PartitionView) -> asyncio.Future[RpcConnection]:
-        """Return a future of a connection to the partition's leader. It fails only if the topic is deleted,
-        the user may not see it, or this client is closed."""
+        """Return a future that resolves to a connection to the partition's leader.
+
+        The future fails only if the topic is deleted, the user may not describe it, or this client is closed.
+        """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[RpcConnection] = loop.create_future()
         if self._closed:
@@ -494,7 +529,7 @@ class ClusterClient:
         return future
 
     def _seeker_done(self, view: PartitionView, future: asyncio.Future[RpcConnection]) -> None:
-        """Forget somebody who does not wait any more."""
+        """Remove a cancelled future from those that wait for the partition's leader."""
         futures = self._seekers.get(view, [])
         if future.cancelled() and future in futures:
             futures.remove(future)
@@ -502,7 +537,7 @@ class ClusterClient:
                 del self._seekers[view]
 
     def no_leader(self, view: PartitionView, seconds: float) -> RequestTimeout:
-        """The error for a partition whose leader was not found in time."""
+        """Build the error for a partition whose leader was not found in time."""
         nobody = self.last_error is not None and not self.connections.open_ones()
         why = str(self.last_error) if nobody else self.leaderless.why(view)
         reason = f": {why}" if why else ""
@@ -529,9 +564,10 @@ class ClusterClient:
 
     def _seek_ended(self, task: asyncio.Task[None]) -> None:
         self._seek_task = None
-        is_cut_off = task.cancelled() and not self._closed  # the event loop ends, and producers still deliver
+        is_cut_off = task.cancelled() and not self._closed  # the event loop is shutting down
         if self._seekers and (is_cut_off or (not task.cancelled() and task.exception() is None)):
-            # Or somebody began to wait after the task had found nobody, and before this callback.
+            # Restart the search: either producers are still delivering during shutdown, or a caller started
+            # waiting after the task found no waiters but before this callback ran.
             self._seek_task = self.spawn(self._seek())
             self._seek_task.add_done_callback(self._seek_ended)
             return
@@ -564,7 +600,9 @@ class ClusterClient:
                     future.set_result(connection)
 
     async def _ask_hosts(self) -> None:
-        """Ask brokers that host a partition without a known leader, and wait for their answers for ASK_S."""
+        """Query the brokers that host partitions with an unknown leader, and wait up to ASK_S for their
+        responses.
+        """
         topics = sorted({view.topic for view in self._seekers if view is not self.metadata_view})
         hosts = {broker for view in self._seekers for broker in view.replicas}
         for broker in hosts:
@@ -586,8 +624,11 @@ class ClusterClient:
         await asyncio.wait(waiting, timeout=ASK_S)
 
     async def _ask_some(self, hosts: dict[int, RpcConnection], topics: list[str]) -> None:
-        """Each answer has all partitions. So in a large cluster ask one host of each partition, by chance
-        another one in each round, and none that has yet to answer."""
+        """Query only one host of each partition whose leader is unknown, as needed in a large cluster.
+
+        Every response covers all partitions of the topics, so querying all hosts would be wasteful. The hosts
+        are chosen randomly in each round, skipping those whose previous response is still outstanding.
+        """
         chosen: dict[int, asyncio.Task[None]] = {}
         for view in self._seekers:
             free = [each for each in view.replicas if each in hosts and each not in self._unanswered]
@@ -607,7 +648,7 @@ class ClusterClient:
     async def _ask_quietly(
         self, connection: RpcConnection, topics: list[str], *, briefly: bool = False
     ) -> None:
-        with contextlib.suppress(RaftlogError):  # other brokers are asked too, and the next round asks again
+        with contextlib.suppress(RaftlogError):  # another broker or the next round may succeed
             await self._ask_one(connection, topics, REQUEST_TIMEOUT_S, briefly=briefly)
             self._settle()
 
@@ -621,9 +662,11 @@ class ClusterClient:
         return task
 
     def keep_running(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run a coroutine in the background on which deliveries depend. The end of an event loop cancels all
-        of its tasks before producers have delivered their last records, so a cancelled coroutine is started
-        again."""
+        """Run a background coroutine that deliveries depend on, and restart it if it is cancelled.
+
+        When an event loop shuts down, it cancels all of its tasks before producers have delivered their last
+        records.
+        """
         self.if_cut_off(self.spawn(work()), lambda: self.keep_running(work))
 
     def if_cut_off(self, task: asyncio.Task[None], again: Callable[[], object]) -> None:
@@ -631,8 +674,11 @@ class ClusterClient:
         task.add_done_callback(lambda _: again() if task.cancelled() and not self._closed else None)
 
     async def close(self) -> None:
-        """Close what depends on this, deliver the records of producers that are not closed, then close the
-        connections. Whatever waits for a leader fails with Closed."""
+        """Close the client, in this order: dependent handles, open producers (which deliver their records),
+        connections.
+
+        Callers that are waiting for a leader fail with Closed.
+        """
         await self.dependents.close_all(LEAVE_S)
         if self.producers:
             await asyncio.gather(*(producer.leave(LEAVE_S) for producer in list(self.producers)))
@@ -648,14 +694,14 @@ class ClusterClient:
 
 
 def raise_refusal(answer: MetadataResponse, topic: str) -> None:
-    """If the brokers may not tell this user about a topic, raise the reason."""
+    """Raise the broker's error if the response denies this user access to the topic."""
     refusal = answer.refused.get(topic)
     if refusal is not None:
         raise from_wire(refusal.name, refusal.message, refusal.details)
 
 
 def partition_of(topic: TopicView, index: int) -> PartitionView:
-    """Return a partition of a topic; UnknownPartition if there is none of that number."""
+    """Return a partition of a topic, or raise UnknownPartition if the index is out of range."""
     try:
         if 0 <= index < len(topic.partitions):
             return topic.partitions[index]

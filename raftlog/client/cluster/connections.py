@@ -1,7 +1,7 @@
-"""The brokers' addresses, and one connection per broker, which all handles of a Log share.
+"""Tracks the brokers' addresses and keeps one connection per broker, which all handles of a Log share.
 
-Addresses may change. The client begins with those of the bootstrap, and metadata brings newer ones; the
-highest incarnation of a broker counts. The handshake says for certain which broker is at an address.
+Addresses can change. The client starts with the bootstrap addresses and learns newer ones from the metadata,
+where a broker's highest incarnation (epoch) wins. Only the handshake proves which broker is at an address.
 """
 
 from __future__ import annotations
@@ -44,23 +44,29 @@ Address = tuple[str, int]
 
 @keeps_path
 class Bootstrap(msgspec.Struct, frozen=True):
-    """What a client needs to connect to a cluster. Picklable; comes from Ray or from ``LocalCluster``."""
+    """Everything that a client needs to connect to a cluster.
+
+    A Bootstrap is obtained from Ray or from ``LocalCluster``, and can be pickled.
+    """
 
     name: str
     cluster_id: str
     secret: bytes
     addresses: tuple[Address, ...]
     transport: str | None = None
-    """The ``transport`` of :func:`raftlog.connect`. None: streams, because the cluster does not run on
-    Ray."""
+    """The ``transport`` argument of :func:`raftlog.connect`. None means TCP streams to a cluster that was not
+    found through Ray.
+    """
     uses_tls: bool = False
-    """Begin with TLS. Otherwise a client finds out by itself whether the cluster wants it."""
+    """If True, connections start with TLS. Otherwise the client detects whether the cluster requires TLS."""
 
     credentials: Credentials | None = None
-    """Those of a user, who needs no secret."""
+    """The user's login credentials. A client with credentials does not need the cluster's secret."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle. Without TLS and users, releases that do not know them can unpickle this."""
+        """Pickle without the trailing TLS and credential fields if they are unset, so that older releases can
+        unpickle the result.
+        """
         fields = msgspec.structs.astuple(self)
         if self.credentials is None:
             fields = fields[:-1] if self.uses_tls else fields[:-2]
@@ -92,11 +98,11 @@ class Connections:
     """The links to all brokers of a cluster.
 
     Args:
-        runtime: network and Random.
-        bootstrap: the cluster's id and secret, and the first addresses.
-        client_id: the name of this client in the brokers' logs.
-        refresh: returns a new bootstrap; called when no known address answers.
-        changed: called when a connection was opened or lost.
+        runtime: The network and the random number generator.
+        bootstrap: The cluster's id and secret, and the initial broker addresses.
+        client_id: The name of this client in the brokers' logs.
+        refresh: Returns a new bootstrap. It is called when no known address responds.
+        changed: Called when a connection is opened or lost.
         role: "client" or "controller".
     """
 
@@ -137,8 +143,9 @@ class Connections:
         return [connection for link in self.links.values() if (connection := link.open()) is not None]
 
     def learn(self, brokers: Iterable[BrokerRow]) -> None:
-        """Update the brokers' addresses. Close connections to older incarnations, whose processes are
-        gone."""
+        """Update the brokers' addresses, and close connections to processes that have since been
+        restarted.
+        """
         for row in brokers:
             if not row.port:
                 continue
@@ -151,17 +158,20 @@ class Connections:
                     link.connection.close()
 
     def dial(self, broker_id: int) -> None:
-        """Begin to connect to a broker, unless there is a connection or an attempt already. ``changed`` is
-        called when it is connected. A failure is not reported; whoever needs the connection dials again."""
+        """Start connecting to a broker, unless it is connected or an attempt is in flight.
+
+        The ``changed`` callback is called on success. A failure is not reported, so the caller has to dial
+        again if it still needs the connection.
+        """
         link = self.links.get(broker_id)
         if link is not None and link.open() is None and not self._closed:
             self._dial(link.address)
 
     async def to(self, broker_id: int) -> RpcConnection:
-        """Return the connection to a broker; connect if there is none.
+        """Return the connection to a broker, connecting first if necessary.
 
         Raises:
-            ConnectionLost: the broker cannot be reached, or its address is not known.
+            ConnectionLost: The broker cannot be reached, or its address is not known.
         """
         opened = self.open(broker_id)
         if opened is not None:
@@ -176,16 +186,17 @@ class Connections:
 
     @property
     def can_dial_directly(self) -> bool:
-        """Whether brokers are reached at real ports."""
+        """Whether brokers are reached over real TCP sockets, rather than through actor calls or a
+        simulation.
+        """
         network = self._runtime.network
         return isinstance(network, RealNetwork) or getattr(network, "transport", None) == "streams"
 
     async def dial_directly(self, broker_id: int) -> RpcConnection:
-        """Open a further connection to a known broker, a :mod:`~raftlog.net.direct` one, for its caller
-        alone.
+        """Open an additional, unshared :mod:`~raftlog.net.direct` connection to a known broker.
 
         Raises:
-            RaftlogError: as :meth:`RpcConnection.open`.
+            RaftlogError: Any error that :meth:`RpcConnection.open` raises.
         """
         dialer, address = self._dialer.over(DirectNetwork()), self.links[broker_id].address
         connection = await dialer.open(*address, self._local, purpose="client", timeout=DIAL_TIMEOUT_S)
@@ -201,14 +212,15 @@ class Connections:
         """Return an open connection to any broker.
 
         Args:
-            avoid: ids of brokers to use only if there is no other.
-            deadline: how long to wait, on the running loop's clock. The search continues for the next caller.
+            avoid: The ids of brokers to use only if no other broker is reachable.
+            deadline: When to stop waiting, on the running loop's clock. The search continues for the next
+                caller.
 
         Raises:
-            ConnectionLost: no broker answers.
-            RequestTimeout: no broker has answered before the deadline.
-            AuthenticationFailed, IncompatibleVersion: the cluster refuses this client.
-            Closed: this client was closed.
+            ConnectionLost: No broker responds.
+            RequestTimeout: No broker responded before the deadline.
+            AuthenticationFailed, IncompatibleVersion: The cluster rejects this client.
+            Closed: This client was closed.
         """
         try:
             async with asyncio.timeout_at(deadline):
@@ -232,7 +244,7 @@ class Connections:
             self._search.add_done_callback(ignore_exception)
         search = self._search
         try:
-            return await asyncio.shield(search)  # others may wait for it after this caller's timeout
+            return await asyncio.shield(search)  # this caller's timeout must not cancel it for others
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if search.cancelled() and not (task and task.cancelling()):
@@ -240,7 +252,9 @@ class Connections:
             raise
 
     async def _find(self) -> RpcConnection:
-        """Connect to any broker at the known addresses; if none answers, at those of a new bootstrap."""
+        """Connect to any broker at the known addresses. If none responds, refresh the bootstrap and try
+        again.
+        """
         try:
             return await self._first(self._addresses())
         except ConnectionLost:
@@ -254,9 +268,11 @@ class Connections:
         return [*dict.fromkeys([*known, *self._bootstrap.addresses])]
 
     async def _first(self, addresses: list[Address]) -> RpcConnection:
-        """Return the first connection that succeeds; dial a few addresses at a time. During an upgrade some
-        brokers may have no version in common with this client, and a certificate may be wrong on one broker
-        alone. So these errors count only if no other broker answers."""
+        """Dial the addresses a few at a time, and return the first connection that succeeds.
+
+        Version and certificate errors are raised only if no other broker responds. During an upgrade, only
+        some brokers may be incompatible with this client, and a bad certificate may affect a single broker.
+        """
         error: RaftlogError = ConnectionLost(f"no address of cluster {self._bootstrap.name!r} is known")
         stranger: IncompatibleVersion | UntrustedCertificate | None = None
         self._runtime.random.shuffle(addresses)
@@ -279,8 +295,9 @@ class Connections:
         raise ConnectionLost(self._nobody_at(addresses)) from error
 
     def _broken_off(self) -> RaftlogError:
-        """Make the error of a cancelled attempt to connect. Either :meth:`close` has cancelled it, or the end
-        of the event loop."""
+        """Build the error for a connection attempt that was cancelled by :meth:`close` or by event loop
+        shutdown.
+        """
         if self._closed:
             return Closed("this client is closed")
         return ConnectionLost("the attempt to connect was cancelled", indeterminate=False)
@@ -305,8 +322,11 @@ class Connections:
         return task
 
     async def _open(self, address: Address) -> RpcConnection:
-        """Connect. A child that is forked meanwhile keeps the connection, so another one is made. But not
-        for ever: the children of a process that forks all the time do not live long."""
+        """Open a connection, and reopen it if the process forked in the meantime.
+
+        A child that is forked during the attempt would keep the socket open. The number of attempts is
+        limited, which is acceptable because the children of a process that forks constantly are short-lived.
+        """
         for tries_left in reversed(range(_FORKED_DIALS_MAX)):
             forks_before = forks.count
             connection = await self._dialer.open(
@@ -319,8 +339,11 @@ class Connections:
         return self._adopt(connection, address)
 
     def _dialed(self, address: Address, task: asyncio.Task[RpcConnection]) -> None:
-        """Drop a finished attempt. A failure does not call ``changed``: whoever looks for a leader would dial
-        again at once, without a pause."""
+        """Forget a finished connection attempt.
+
+        A failure does not call ``changed``, because the leader search would then redial immediately, without
+        backoff.
+        """
         self._dials.pop(address, None)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.debug("cannot reach %s:%d: %s", *address, error)

@@ -19,21 +19,22 @@ from raftlog.record.partitioner import murmur2
 GROUPS_TOPIC: Final = "__groups"
 TRANSACTIONS_TOPIC: Final = "__transactions"
 CommitRequest: TypeAlias = Callable[[PartitionView, str, int, int], OffsetCommitRequest | StageOffsetsRequest]
-"""Makes the request that commits offsets, or adds them to a transaction. Its arguments are the partition
-whose leader coordinates the group, the member's id and epoch, and the number of the commit."""
+"""A factory for the request that commits offsets or adds them to a transaction. Its arguments are the
+partition whose leader coordinates the group, the member's id and epoch, and the commit's sequence number.
+"""
 
 
 async def coordinator(cluster: ClusterClient, topic: str, name: str, *, timeout: float) -> PartitionView:
     """Return the partition whose leader coordinates a group or a transactional id.
 
     Args:
-        topic: GROUPS_TOPIC or TRANSACTIONS_TOPIC. Brokers create it at the first request.
-        name: the group's name, or the transactional id.
-        timeout: seconds.
+        topic: GROUPS_TOPIC or TRANSACTIONS_TOPIC. Brokers create the topic when it is first requested.
+        name: The group's name, or the transactional id.
+        timeout: The timeout in seconds.
 
     Raises:
-        ConfigError: nothing has such a name.
-        ConnectionLost, RequestTimeout, Busy: the topic could not be found or created in time.
+        ConfigError: ``name`` is not a string that can be encoded as UTF-8.
+        ConnectionLost, RequestTimeout, Busy: The topic could not be found or created in time.
     """
     if not isinstance(name, str):
         raise ConfigError(f"{name!r} names no group or transactional id, because it is no str")

@@ -1,7 +1,7 @@
-"""What has something left to tell the brokers when it is closed: queues, runs and consumers.
+"""Tracks the queues, runs and consumers that must send final requests to the brokers when they are closed.
 
-Their handles may be garbage long before that is done, or be collected together with their Log. So the client
-knows them itself, and closes them before its connections.
+Their handles may be garbage-collected long before these requests finish, or together with their Log. The
+cluster client therefore keeps its own references to their cores, and closes them before its connections.
 """
 
 from __future__ import annotations
@@ -17,25 +17,28 @@ log = logging.getLogger("raftlog.client")
 
 
 class Core(Protocol):
-    """What does the work of a handle."""
+    """The asynchronous object that does the work behind a user-facing handle, such as a consumer."""
 
     async def close(self) -> None:
-        """Finish, and disconnect."""
+        """Send any final requests, and stop."""
 
 
 class Dependents:
-    """The cores that use a client. Everything but :meth:`add` runs on its loop."""
+    """The cores of the queues, runs and consumers that use a cluster client.
+
+    All methods except :meth:`add` must run on the client's event loop.
+    """
 
     def __init__(self) -> None:
         self._cores: dict[Core, asyncio.Task[None] | None] = {}
-        """With the task that closes each one, once there is any."""
+        """Maps each core to the task that is closing it, or to None if closing has not started."""
 
     def add(self, core: Core) -> None:
-        """Have it closed before the connections. Any thread may call this."""
+        """Register a core to be closed before the connections. Thread-safe."""
         self._cores[core] = None
 
     def close_soon(self, core: Core) -> asyncio.Task[None] | None:
-        """Begin to close it, unless that has begun. Returns what does it; None: it is closed."""
+        """Start closing a core if necessary, and return the closing task, or None if it is already closed."""
         if core not in self._cores:
             return None
         closing = self._cores[core]
@@ -46,16 +49,16 @@ class Dependents:
 
     def _closed(self, core: Core, closing: asyncio.Task[None]) -> None:
         del self._cores[core]
-        ignore_exception(closing)  # whoever has asked for it is told
+        ignore_exception(closing)  # callers of close() still receive the exception
 
     async def close(self, core: Core) -> None:
-        """Close it, and raise what that raises. It goes on if the caller is cancelled."""
+        """Close a core, and propagate its errors. Closing continues if the caller is cancelled."""
         closing = self.close_soon(core)
         if closing is not None:
             await asyncio.shield(closing)
 
     async def close_all(self, timeout: float) -> None:
-        """Close all of them, and cut off those that take more than so many seconds."""
+        """Close all cores, and cancel those that take longer than ``timeout`` seconds."""
         closings = [closing for core in list(self._cores) if (closing := self.close_soon(core))]
         if not closings:
             return

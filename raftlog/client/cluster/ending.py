@@ -1,12 +1,12 @@
-"""The end of the process, for programs that leave their handles open.
+"""Delivers outstanding records at process exit, for programs that leave their handles open.
 
-Python first waits for threads that are no daemons, and starts no more from then on. Then it calls the
-functions of ``atexit``, the newest first. raftlog's delivers and disconnects. At last all other threads stop,
-the I/O thread among them.
+At exit, Python first waits for non-daemon threads, and refuses to start new threads from then on. It then
+calls the ``atexit`` functions, newest first. raftlog's function delivers buffered records and disconnects.
+Finally all remaining threads stop, including the I/O thread.
 
-Functions that were registered earlier run after raftlog's: that of ``logging``, for example, which hands over
-what a MemoryHandler has. Nobody would deliver what they send, so from then on each record is delivered before
-``send`` returns.
+``atexit`` functions that were registered earlier run after raftlog's. One example is that of ``logging``,
+which flushes any MemoryHandler. No later flush would deliver what these functions send, so from that point on
+``send`` delivers each record before it returns.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ log = logging.getLogger("raftlog.client")
 PATIENCE_S: Final = 5.0
 
 has_begun = False
-"""raftlog's function of ``atexit`` runs, or has run."""
+"""True once raftlog's ``atexit`` function has started."""
 
 
 class Patience:
-    """How much longer the end of the process may wait for a cluster that does not answer.
+    """The remaining time budget for waiting on an unresponsive cluster at process exit.
 
-    A ``with`` block that waits for deliveries logs what was dropped. It does so once, because the log itself
-    may go to a topic.
+    Use it as a context manager around a wait for deliveries. If the wait fails, the error is suppressed and
+    the time spent is deducted. Dropped records are logged only while some budget was left, because the log
+    output may itself go to a topic.
     """
 
     def __init__(self) -> None:
@@ -39,7 +40,7 @@ class Patience:
         self._began = 0.0
 
     def left(self) -> float:
-        """Seconds."""
+        """Return the remaining budget in seconds."""
         return max(self._left, 0.0)
 
     def __enter__(self) -> None:
@@ -61,8 +62,11 @@ patience = Patience()
 
 
 def flush_logging() -> None:
-    """Have handlers of ``logging`` hand over what they hold back, as ``logging.shutdown`` does later. A Ray
-    cluster that belongs to this process, and raftlog's brokers in it, are gone by then."""
+    """Flush all ``logging`` handlers now, instead of waiting for ``logging.shutdown``.
+
+    By the time ``logging.shutdown`` runs, a Ray cluster that this process owns has already stopped, together
+    with its brokers.
+    """
     for handler in _handlers():
         if getattr(handler, "flushOnClose", True):
             try:

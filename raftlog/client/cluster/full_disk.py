@@ -1,4 +1,8 @@
-"""Tells the user of a full disk at once. Requests are tried again for minutes, because room may be made."""
+"""Warns the user immediately when a broker's disk is full.
+
+Without a warning the problem would stay hidden for minutes, while requests are retried in case space is
+freed.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +16,14 @@ log = logging.getLogger("raftlog.client")
 
 WARN_AGAIN_MS: Final = 60_000
 RECENT_MS: Final = 10_000
-"""Longer than the pause between two attempts."""
+"""A disk-full error counts as recent for this time, which is longer than the backoff between retries."""
 
 
 class FullDisk:
-    """What one client has heard of full disks.
+    """Remembers the last disk-full error that a client received, and rate-limits the warnings.
 
     Args:
-        wall_ms: returns the time.
+        wall_ms: Returns the wall-clock time in milliseconds.
     """
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
@@ -28,7 +32,9 @@ class FullDisk:
         self._warned_ms: int | None = None
 
     def note(self, error: StorageFull) -> None:
-        """A broker has refused a request with this."""
+        """Record that a broker rejected a request because its disk is full, and warn at most once a
+        minute.
+        """
         now_ms = self._wall_ms()
         self._heard = now_ms, error
         if self._warned_ms is None or now_ms - self._warned_ms >= WARN_AGAIN_MS:
@@ -37,6 +43,6 @@ class FullDisk:
 
     @property
     def recent(self) -> StorageFull | None:
-        """The last such refusal, unless it is past. Any thread may ask."""
+        """The last disk-full error, or None if there was none within RECENT_MS. Thread-safe."""
         heard = self._heard
         return heard[1] if heard is not None and self._wall_ms() - heard[0] <= RECENT_MS else None

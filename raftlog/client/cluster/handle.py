@@ -1,4 +1,4 @@
-"""What the blocking and the asynchronous handles have in common: whether they may be used."""
+"""The base class of blocking and asynchronous handles, which tracks whether a handle may still be used."""
 
 from __future__ import annotations
 
@@ -31,14 +31,18 @@ def process_client_id() -> str:
 
 
 class Handle:
-    """A producer, a consumer or a Log, which can be used only in the process that made it."""
+    """Base class of producers, consumers and similar objects that only work in the process that created
+    them.
+    """
 
     def __init__(self, kind: str) -> None:
         self._kind = kind
         self._pid = os.getpid()
         self._closed = False
         self._usable = True
-        """Neither closed nor inherited through a fork. Hot paths check only this."""
+        """True if the handle is neither closed nor inherited through a fork. Hot paths check only this
+        flag.
+        """
         _handles.add(self)
 
     @property
@@ -59,7 +63,9 @@ class Handle:
         return self._pid == os.getpid()
 
     def _begin_close(self) -> bool:
-        """Mark the handle as closed; False if it is closed already, or belongs to the parent process."""
+        """Mark the handle as closed. Return False if it was already closed or belongs to the parent
+        process.
+        """
         if not self._usable:
             return False
         self._closed = True
@@ -76,7 +82,7 @@ class Handle:
         return f"<{where}.{type(self).__name__}{self._about()}{' (closed)' if self._closed else ''}>"
 
     def _about(self) -> str:
-        """What to say of this one."""
+        """Return the details that ``repr`` shows after the class name."""
         return ""
 
 
@@ -93,43 +99,48 @@ if hasattr(os, "register_at_fork"):
 
 
 def not_picklable(what: str, instead: str) -> NotPicklable | TiedToProcess:
-    """Make the error for pickling a handle, which calls this in its ``__reduce__``. It says what to pass to
-    the other process instead."""
-    pickler = sys._getframe(1).f_back  # who called __reduce__; pickle itself has no frame
+    """Build the error that a handle's ``__reduce__`` raises. It says what to pass to the other process
+    instead.
+    """
+    pickler = sys._getframe(1).f_back  # the caller of __reduce__; the C pickler has no frame
     is_ray = pickler is not None and pickler.f_globals.get("__name__", "").startswith("ray.")
     return (TiedToProcess if is_ray else NotPicklable)(f"{what} is tied to its process: pass {instead}")
 
 
 def listed(names: Sequence[str]) -> str:
-    """The first of these names, for a ``repr``."""
+    """Join the first few names for a ``repr``, and count the rest."""
     more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
     return ", ".join(names[:_NAMES_MAX]) + more
 
 
 @contextmanager
 def leaving(error: BaseException | None) -> Iterator[None]:
-    """Wrap the close at the end of a ``with`` block. If an exception ended the block, that one is raised, and
-    an error of the close is only logged.
+    """Wrap the ``close`` call in an ``__exit__`` method, so that its error cannot hide the block's own
+    exception.
+
+    If an exception ended the ``with`` block, an error from closing is only logged.
 
     Args:
-        error: the exception that ended the block, if any.
+        error: The exception that ended the block, if any.
     """
     try:
         yield
-    except Exception as failure:  # raised again, unless the block's own exception is on its way
+    except Exception as failure:  # re-raised, unless the block's own exception is propagating
         if error is None:
             raise
         log.warning("closing after %r failed too: %r", error, failure)
 
 
 class FirstError:
-    """Closes several handles, even if one of them raises::
+    """Collects errors while several handles are closed, so that one failure does not stop the rest.
 
-    first = FirstError()
-    for handle in handles:
-        with first:
-            handle.close()
-    first.reraise()
+    Example::
+
+        first = FirstError()
+        for handle in handles:
+            with first:
+                handle.close()
+        first.reraise()
     """
 
     def __init__(self) -> None:

@@ -1,10 +1,10 @@
-"""The inbox through which users' threads pass work to the event loop, even if they are interrupted.
+"""The inbox through which users' threads pass work to the event loop in an interrupt-safe way.
 
 Ctrl-C, ``ray.cancel`` or a signal handler may raise an exception in a user's thread between any two
-bytecodes. A signal handler or a ``__del__`` may also call the producer in whose ``send`` the thread is at
-that moment. So a user's thread changes no shared state and holds no lock that the loop needs. It only appends
-to the inbox, which is atomic: before that nothing has happened, and after it the work is done for certain.
-Everything else happens on the loop's thread, which nothing interrupts.
+bytecodes. A signal handler or a ``__del__`` may also re-enter the producer while the thread is inside
+``send``. A user's thread therefore changes no shared state and holds no lock that the loop needs. It only
+appends to the inbox, which is atomic: before the append nothing has happened, and after it the work is
+certain to be done. Everything else happens on the loop's thread, which is never interrupted.
 """
 
 from __future__ import annotations
@@ -19,23 +19,25 @@ from typing import Any
 from raftlog.errors import Closed, RequestTimeout, UseAfterFork
 
 SETTLE_S = 10.0
-"""How long to wait for a turn of the loop."""
+"""How long a thread waits for the event loop to drain the inbox."""
 
 
 class Inbox:
-    """Work from any thread, in order.
+    """A FIFO queue of work that any thread can pass to the event loop.
+
+    A *turn* is one pass of the producer's sender, which drains the inbox.
 
     Args:
-        loop: the event loop that empties the inbox.
-        wake: makes the loop take a turn. Any thread may call it.
-        take_in: empties the inbox as a turn does; called on the loop.
+        loop: The event loop that drains the inbox.
+        wake: Schedules a turn on the loop. Any thread may call it.
+        take_in: Drains the inbox immediately. It must be called on the loop.
 
     Attributes:
-        arrivals: records and batches for the accumulator, and functions to call.
-        turn: the number of the loop's present turn, which the loop increases at the beginning of each.
-        asked: the turn in which the loop was last woken for another one. It is written *after* the loop was
-            woken, so if a thread is interrupted in between, the next one wakes the loop again.
-        due: the turn after which the loop takes the next one anyway, within the producer's ``linger_ms``.
+        arrivals: Records and batches for the accumulator, and functions to call.
+        turn: The number of the current turn, which the loop increments at the start of each turn.
+        asked: The turn during which the loop was last woken. It is written *after* the wakeup, so if a thread
+            is interrupted in between, the next thread wakes the loop again.
+        due: The turn after which another turn is already scheduled, within the producer's ``linger_ms``.
     """
 
     __slots__ = ("_pid", "_take_in", "_wake", "arrivals", "asked", "done", "due", "error", "loop", "turn")
@@ -51,19 +53,20 @@ class Inbox:
         self.turn = 0
         self.asked = self.due = -1
         self.done = False
-        """False, as for a :class:`Completion` that is not done: records in the inbox are on their way."""
+        """Always False, so that the inbox can stand in for the unfinished :class:`Completion` of the records
+        in it.
+        """
         self.error: BaseException | None = None
 
     def put(self, function: Callable[[], None]) -> None:
-        """Call a function on the loop, after everything that is in the inbox now. Any thread may call
-        this."""
+        """Schedule a function on the loop, after everything that is already in the inbox. Thread-safe."""
         try:
             self.arrivals.append(function)
         finally:
             self.wake_loop()
 
     def wake_loop(self) -> None:
-        """Wake the loop for another turn, unless that was done in this turn."""
+        """Wake the loop to drain the inbox, unless it has already been woken since the last drain began."""
         turn = self.turn
         if self.asked != turn:
             try:
@@ -73,15 +76,15 @@ class Inbox:
             self.asked = turn
 
     def is_current(self) -> bool:
-        """Whether the caller runs on the loop."""
+        """Return whether the caller is running on the inbox's event loop."""
         return is_running(self.loop)
 
     def is_lost(self) -> bool:
-        """Whether the loop was closed, so that nobody will empty the inbox."""
+        """Return whether the event loop was closed, so that the inbox will never be drained."""
         return self._pid == os.getpid() and self.loop.is_closed()
 
     def wait_until_taken(self) -> None:
-        """Wait until the loop has taken everything that is in the inbox now."""
+        """Wait until the loop has processed everything that is currently in the inbox."""
         if self.is_current():
             self._take_in()
             return
@@ -95,16 +98,18 @@ class Inbox:
             )
 
     def check_may_block(self) -> None:
-        """See :func:`check_may_block`."""
+        """Raise an error unless the calling thread may block on the inbox's loop. See
+        :func:`check_may_block`.
+        """
         check_may_block(self.loop, self._pid)
 
 
 def check_may_block(loop: asyncio.AbstractEventLoop, pid: int) -> None:
-    """Check that the calling thread may wait for this loop of process ``pid``.
+    """Check that the calling thread may block on an event loop that belongs to process ``pid``.
 
     Raises:
-        UseAfterFork: the loop belongs to the parent process.
-        RuntimeError: the caller runs on the loop, and would block it.
+        UseAfterFork: The loop belongs to the parent process.
+        RuntimeError: The caller is running on the loop, and would block it.
     """
     if pid != os.getpid():
         raise UseAfterFork(f"process {pid} sent this, before a fork: wait for it there")
@@ -113,7 +118,7 @@ def check_may_block(loop: asyncio.AbstractEventLoop, pid: int) -> None:
 
 
 def is_running(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether the caller runs on this loop."""
+    """Return whether the caller is running on this event loop."""
     try:
         return asyncio.get_running_loop() is loop
     except RuntimeError:
@@ -121,5 +126,5 @@ def is_running(loop: asyncio.AbstractEventLoop) -> bool:
 
 
 def acquire_within(latch: threading.Lock, timeout: float | None) -> bool:
-    """Block until another thread releases the latch; False after ``timeout`` seconds."""
+    """Block until another thread releases the latch. Return False if ``timeout`` seconds pass first."""
     return latch.acquire(timeout=-1 if timeout is None else min(max(timeout, 0.0), threading.TIMEOUT_MAX))

@@ -1,4 +1,4 @@
-"""What blocking handles have in common whose work is done by an object on the I/O thread."""
+"""The base class of blocking handles whose work is done by a core object on the I/O thread."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ CoreT = TypeVar("CoreT", bound=Core)
 
 
 class IoHandle(Handle, Generic[CoreT]):
-    """A handle of one process. A subclass makes the core in its constructor, and calls :meth:`_own`.
+    """A blocking handle whose core runs on the I/O thread.
+
+    A subclass creates the core in its constructor and passes it to :meth:`_own`.
 
     Args:
-        kind: what it is, for messages.
-        owner: the Log, which closes its connections when it is garbage-collected.
-        client: the Log's client in this process.
+        kind: The type of handle, such as "queue", for error messages.
+        owner: The Log. The handle keeps it alive, because a Log closes its connections when it is
+            garbage-collected.
+        client: The Log's client in this process.
     """
 
     _core: CoreT
@@ -34,7 +37,7 @@ class IoHandle(Handle, Generic[CoreT]):
         self._dependents.add(core)
 
     def close(self) -> None:
-        """Finish what is under way, and disconnect. Closing twice does nothing.
+        """Finish the work in flight, and disconnect. Closing twice does nothing.
 
         If the calling thread is interrupted, closing continues in the background.
         """
@@ -42,8 +45,10 @@ class IoHandle(Handle, Generic[CoreT]):
             self._io.call(self._dependents.close(self._core), keep=True)
 
     def _end(self) -> None:
-        """See :class:`raftlog.client.cluster.process_client.Closable`."""
-        self._begin_close()  # the client closes the core
+        """Mark the handle as closed at process exit. See
+        :class:`raftlog.client.cluster.process_client.Closable`.
+        """
+        self._begin_close()  # the ProcessClient closes the core afterwards
 
     def __enter__(self) -> Self:
         self._check_open()

@@ -1,8 +1,8 @@
 """The I/O thread: one daemon thread per process, with its own uvloop event loop, for all blocking handles.
 
-It starts when the first handle needs it. After a fork the child has no such thread, and starts a new one when
-it needs it. The child never frees the loop that it has inherited: parent and child share one epoll instance,
-so that would unregister sockets for which the parent still waits.
+The thread starts when the first handle needs it. A forked child does not inherit the thread, and starts its
+own when needed. The child never frees the inherited loop: parent and child share one epoll instance, so
+freeing it would unregister sockets that the parent is still waiting on.
 """
 
 from __future__ import annotations
@@ -47,8 +47,11 @@ class IoThread:
             self.loop.close()
 
     def _run_until_exit(self) -> bool:
-        """Run the loop. Returns False if a callback of the user has called ``sys.exit``, say: it ends no
-        thread on which others depend."""
+        """Run the loop, and return True once it has been stopped.
+
+        Return False if a user's callback raised SystemExit or KeyboardInterrupt. The loop is then restarted,
+        because other handles depend on this thread.
+        """
         try:
             self.loop.run_forever()
         except (KeyboardInterrupt, SystemExit) as error:
@@ -59,18 +62,18 @@ class IoThread:
     def call(self, work: Coroutine[Any, Any, T], timeout: float | None = None, *, keep: bool = False) -> T:
         """Run a coroutine on the loop and block until it is done.
 
-        The calling thread may be interrupted at any point, by any exception: Ctrl-C, ``ray.cancel``, a signal
-        handler that raises. So it holds no lock that the loop needs, and the coroutine changes only state
-        that belongs to the loop, where the next call finds it.
+        The calling thread may be interrupted at any point, by Ctrl-C, ``ray.cancel`` or a signal handler that
+        raises. It therefore holds no lock that the loop needs. The coroutine changes only state that belongs
+        to the loop, so the next call finds that state consistent.
 
         Args:
-            work: the coroutine.
-            timeout: seconds.
-            keep: continue the coroutine if the caller is interrupted. Otherwise it is cancelled.
+            work: The coroutine.
+            timeout: The timeout in seconds.
+            keep: Whether the coroutine continues if the caller is interrupted. By default it is cancelled.
 
         Raises:
-            TimeoutError: the coroutine has not ended within ``timeout`` seconds, and was cancelled.
-            RuntimeError: the caller runs on the I/O thread, which would wait for itself.
+            TimeoutError: The coroutine did not finish within ``timeout`` seconds, and was cancelled.
+            RuntimeError: The caller is running on the I/O thread, and would deadlock.
         """
         if self.is_current():
             work.close()
@@ -83,14 +86,14 @@ class IoThread:
             self.loop.call_soon_threadsafe(running.start)
             if acquire_within(running.ended, timeout):
                 return running.result()
-        except BaseException:  # raised again
+        except BaseException:  # such as Ctrl-C; re-raised below
             self.call_soon(running.drop if keep else running.cancel)
             raise
         self.call_soon(running.cancel)
         raise TimeoutError
 
     def is_current(self) -> bool:
-        """Whether the caller runs on the I/O thread, in a callback, and must not wait for it."""
+        """Return whether the caller is running on the I/O thread, and therefore must not block on it."""
         return threading.current_thread() is self._thread
 
     def call_soon(self, callback: Callable[..., object], *args: Any) -> None:
@@ -120,13 +123,14 @@ class IoThread:
 
 
 def check_threads() -> None:
-    """Refuse to run if gevent or eventlet has replaced threads by greenlets. These share one thread, and the
-    event loop would never let another one run.
+    """Fail if gevent or eventlet has replaced threads with greenlets.
+
+    Greenlets share one OS thread, and the event loop would never yield to the others.
 
     Raises:
-        ConfigError: threads are replaced.
+        ConfigError: Threads have been monkey-patched.
     """
-    # look it up now, because the module may have been patched after this one was imported
+    # Check on every call, because _thread may have been patched after this module was imported.
     by = _thread.start_new_thread.__module__.partition(".")[0]
     if by == "_thread":
         return
@@ -138,10 +142,10 @@ def check_threads() -> None:
 
 
 class _Call(Generic[T]):
-    """A coroutine that a thread waits for.
+    """A coroutine whose result a thread is waiting for.
 
-    A ``concurrent.futures.Future`` has a lock that both threads take. A signal handler that runs while its
-    thread holds that lock, and waits for the loop, would wait forever.
+    This class replaces ``concurrent.futures.Future``, which has a lock that both threads take. If a signal
+    handler ran while its thread held that lock, and then waited for the loop, it would deadlock.
     """
 
     __slots__ = ("_task", "_work", "ended")
@@ -150,7 +154,7 @@ class _Call(Generic[T]):
         self._work = work
         self._task: asyncio.Task[T] | None = None
         self.ended = threading.Lock()
-        """Released when the coroutine has ended."""
+        """A lock that is released when the coroutine has finished."""
         self.ended.acquire()
 
     def start(self) -> None:
@@ -164,7 +168,9 @@ class _Call(Generic[T]):
         self.ended.release()
 
     def drop(self) -> None:
-        """Note that nobody waits any more: a started coroutine continues. Runs on the loop."""
+        """Abandon the call: discard the coroutine if it has not started, or else let it continue. Runs on the
+        loop.
+        """
         if self._task is None:
             self._work.close()
 
@@ -175,9 +181,11 @@ class _Call(Generic[T]):
             self._task.cancel()
 
     def result(self) -> T:
-        """Return the coroutine's result once it has ended, or raise its error. What a RaftlogError says is
-        enough for its users, so its way through the I/O thread is left out, unless RAFTLOG_LOG_LEVEL is
-        "debug"."""
+        """Return the finished coroutine's result, or raise its error.
+
+        The I/O thread's part of a RaftlogError's traceback is removed, because the message is enough for
+        users. Set RAFTLOG_LOG_LEVEL to "debug" to keep it.
+        """
         assert self._task is not None, "it has ended, so it was started"
         try:
             return self._task.result()
@@ -192,9 +200,11 @@ class _Call(Generic[T]):
 
 
 _threads: dict[int, IoThread] = {}
-"""By process id; at most the one of this process."""
+"""The I/O thread, keyed by process id. The dict holds at most the entry of the current process."""
 _inherited: list[IoThread] = []
-"""The I/O threads of parent processes, which are never freed; the module's docstring says why."""
+"""The I/O threads inherited from parent processes. They are never freed, because freeing their loops would
+unregister the parent's sockets from the shared epoll instance.
+"""
 
 
 def io_thread() -> IoThread:
@@ -223,12 +233,17 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 _forget_task: Callable[[asyncio.Task[Any]], object] = getattr(
     asyncio.tasks, "_unregister_task", lambda _: None
 )
-"""asyncio may drop this name. Then a Ctrl-C is lost now and then, and everything else works."""
+"""Removes a task from asyncio's registry. The function is private and may disappear, in which case everything
+still works except that a Ctrl-C is occasionally lost.
+"""
 
 
 def _new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
-    """Make a task that asyncio forgets as soon as it has ended, here on the loop. Otherwise it does so when
-    the task is freed. That may be on a user's thread, in a callback, where Python drops a Ctrl-C."""
+    """Create a task that is removed from asyncio's registry on the loop, as soon as it finishes.
+
+    By default a weakref callback removes the task when it is freed. That can happen on a user's thread, and
+    Python swallows a Ctrl-C that arrives during such a callback.
+    """
     task = asyncio.Task(work, loop=loop, **options)
     task.add_done_callback(_forget_task)
     return task

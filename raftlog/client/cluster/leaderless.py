@@ -1,10 +1,12 @@
-"""Why a partition has no leader, if only a person can end that.
+"""Explains why a partition has no leader, in the cases that need an operator to intervene.
 
-With ``flush="interval"`` a replica whose machine went down may lack records that it had acknowledged, so it
-does not vote until a leader has made up for that. If a majority lost power together, there is none. Then the
-topic's ``unclean_leader_election`` has to say that the partition may continue with what is left.
+With ``flush="interval"``, a replica whose machine went down may have lost records that it had acknowledged.
+Such a replica (an *amnesiac*) does not vote until it has caught up with a leader. If a majority lost power
+together, no leader can be elected. The partition then continues with the remaining records only if the topic
+sets ``unclean_leader_election``.
 
-The metadata have no leader without a majority of their voters, however many other brokers run.
+The metadata group has no leader without a majority of its voters, no matter how many other brokers are
+running.
 """
 
 from __future__ import annotations
@@ -23,19 +25,20 @@ from raftlog.telemetry.visible import shell_command
 log = logging.getLogger("raftlog.client")
 
 METADATA: Final = "__metadata"
-"""The topic of the metadata group's replicas."""
+"""The topic name under which brokers report their replicas of the metadata group."""
 FIRST_S: Final = 2.0
-"""Nobody asks why before a partition has had no leader for so long: an election takes a moment."""
+"""The client investigates a missing leader only after this time, to allow for a normal election."""
 _AGAIN_S: Final = 10.0
 _ANSWER_S: Final = 0.5
 
 
 def lost_power(replicas: Collection[int], faults: Mapping[int, str]) -> bool:
-    """Whether so many replicas lost power that the others cannot elect a leader, even if all of them answer.
+    """Return whether too many replicas lost power for the rest to elect a leader, even if all of them
+    respond.
 
     Args:
-        replicas: the brokers that hold one.
-        faults: broker id -> the fault of its replica, if it has one.
+        replicas: The ids of the brokers that hold a replica.
+        faults: The fault of each broker's replica, if it has one, by broker id.
     """
     votes = sum(faults.get(broker) != AMNESIAC for broker in replicas)
     return bool(replicas) and votes <= len(replicas) // 2
@@ -48,7 +51,9 @@ RECOVER: Final = "or see `raftlog recover --help` if their disks are lost for go
 
 
 def _without_voters(statuses: Sequence[BrokerStatusResponse]) -> str:
-    """Say so if these brokers know that most voters of the metadata are not among them."""
+    """Return an explanation if too many metadata voters did not respond to form a majority, or else an empty
+    string.
+    """
     rows = [row for status in statuses for row in status.replicas if row.topic == METADATA]
     voters = max(rows, key=lambda row: (row.term, row.last_index)).voters if rows else []
     missing = sorted(set(voters) - {status.broker.id for status in statuses})
@@ -61,17 +66,19 @@ def _without_voters(statuses: Sequence[BrokerStatusResponse]) -> str:
 
 
 def consent(topic: str, cluster: str | None = None) -> str:
-    """The command that lets the partitions of a topic continue without them."""
+    """Return the shell command that enables unclean leader election for a topic, accepting possible data
+    loss.
+    """
     return shell_command(
         "raftlog topics alter", topic, config="unclean_leader_election=true", cluster=cluster
     )
 
 
 class Leaderless:
-    """Finds out why partitions have had no leader for some seconds.
+    """Diagnoses partitions that have had no leader for a few seconds.
 
     Args:
-        cluster: its name, for commands that are advised.
+        cluster: The cluster's name, for use in suggested commands.
     """
 
     def __init__(self, cluster: str) -> None:
@@ -81,15 +88,18 @@ class Leaderless:
         self._stuck: dict[PartitionView, str] = {}
 
     def why(self, view: PartitionView) -> str:
-        """Why the partition has no leader, and what to do; empty if that is not known."""
+        """Return why the partition has no leader and what to do, or an empty string if the reason is
+        unknown.
+        """
         return self._stuck.get(view, "")
 
     async def look(self, views: Collection[PartitionView], hosts: Sequence[RpcConnection]) -> None:
-        """Ask these brokers, if it is time for that. What is new is logged.
+        """Query the brokers about partitions that remain leaderless, and log new findings. The queries are
+        rate-limited.
 
         Args:
-            views: all partitions without a known leader.
-            hosts: connections to the brokers that hold them.
+            views: All partitions without a known leader.
+            hosts: Connections to the brokers that hold these partitions.
         """
         now = asyncio.get_running_loop().time()
         self._since = {view: self._since.get(view, now) for view in views}
@@ -105,7 +115,7 @@ class Leaderless:
         faults: dict[tuple[str, int], dict[int, str]] = {}
         statuses = []
         for answer in answers:
-            if isinstance(answer, RaftlogError):  # it may be gone, or an old one that does not tell
+            if isinstance(answer, RaftlogError):  # the broker may be down, or too old to report this
                 continue
             if isinstance(answer, BaseException):
                 raise answer

@@ -1,9 +1,9 @@
 """The client's metadata cache: topics, and the leader of each partition.
 
-Each broker answers a MetadataRequest from what it has applied and heard itself, so an answer may be older
-than the one before. Two rules decide which counts. For topics it is the answer with the higher version, which
-is the applied index of the metadata group. For a partition's leader it is the one with the higher term,
-because a term has at most one leader.
+Each broker answers a MetadataRequest from its own local state, so a response may be older than the previous
+one. Two rules decide which information wins. For topics, the response with the higher version wins, where the
+version is the applied index of the metadata group. For a partition's leader, the higher term wins, because a
+term has at most one leader.
 """
 
 from __future__ import annotations
@@ -18,8 +18,7 @@ NO_LEADER: Final = -1
 
 
 class PartitionView:
-    """One partition as this client knows it. There is one object for each partition until its topic is
-    deleted."""
+    """The client's cached view of one partition. The same object is used until the topic is deleted."""
 
     __slots__ = ("deleted", "index", "leader", "replicas", "term", "topic", "topic_id")
 
@@ -32,7 +31,7 @@ class PartitionView:
         self.leader = NO_LEADER
         """The leader's broker id, or NO_LEADER."""
         self.term = 0
-        """The leader's term. Answers about older terms are ignored."""
+        """The leader's term. Responses about older terms are ignored."""
         self.deleted = False
         self.learn(row.leader, row.term)
 
@@ -40,9 +39,10 @@ class PartitionView:
         return f"{self.topic}[{self.index}]"
 
     def learn(self, leader: int, term: int) -> bool:
-        """Note that ``leader`` leads in ``term``; return whether the known leader has changed.
+        """Record that ``leader`` leads in ``term``, and return whether the known leader has changed.
 
-        Older terms are ignored, and so is the known leader's own term, in which nobody else can lead.
+        Older terms are ignored. The known leader's own term is ignored too, because no other broker can lead
+        in it.
         """
         if leader == NO_LEADER or term < self.term or (term == self.term and self.leader != NO_LEADER):
             return False
@@ -51,11 +51,11 @@ class PartitionView:
         return changed
 
     def deny(self, broker: int, term: int) -> None:
-        """Note that ``broker``, whose term is ``term``, says that it does not lead.
+        """Record that ``broker``, which is in ``term``, reports that it is not the leader.
 
-        This counts only if it is the known leader. If its term is newer, it no longer leads in the known term
-        either, so only answers about later terms are accepted from now on. The newer term itself is not
-        stored: perhaps nobody will ever lead in it, and a broker that dies before it has written its term
+        The report matters only if it comes from the known leader. If the broker's term is newer, it no longer
+        leads in the known term either, so from now on only later terms are accepted. The newer term itself is
+        not stored: that term may never get a leader, and a broker that dies before persisting its term
         restarts in an older one.
         """
         if broker == self.leader and term >= self.term:
@@ -71,7 +71,7 @@ class ConfigUser(Protocol):
 
 
 class TopicView:
-    """One topic as this client knows it."""
+    """The client's cached view of one topic."""
 
     __slots__ = ("config", "config_users", "internal", "name", "partitions", "topic_id", "version")
 
@@ -80,7 +80,7 @@ class TopicView:
         self.topic_id = row.topic_id
         self.config: dict[str, Any] = row.config
         self.config_users: WeakSet[ConfigUser] = WeakSet()
-        """Those to tell when the settings change."""
+        """The objects to notify when the topic's settings change."""
         self.internal = row.internal
         self.version = version
         self.partitions = [
@@ -88,7 +88,9 @@ class TopicView:
         ]
 
     def update(self, row: TopicRow, version: int) -> list[PartitionView]:
-        """Merge a row about the same topic; return the partitions whose leader has changed, and new ones."""
+        """Merge metadata about this topic, and return the partitions that are new or whose leader has
+        changed.
+        """
         known = len(self.partitions)
         if version >= self.version:
             self.version = version
@@ -108,31 +110,35 @@ class TopicView:
         return changed + self.partitions[known:]
 
     def mark_deleted(self) -> list[PartitionView]:
-        """Note that the topic is gone; return its partitions."""
+        """Mark the topic as deleted, and return its partitions."""
         for view in self.partitions:
             view.deleted = True
         return self.partitions
 
 
 class MetadataCache:
-    """The topics that this client has asked for."""
+    """Caches the metadata of the topics that this client has looked up."""
 
     def __init__(self) -> None:
         self.topics: dict[str, TopicView] = {}
         self.version = 0
-        """The highest version of any answer."""
+        """The highest metadata version seen in any response."""
 
     def merge(self, response: MetadataResponse) -> list[PartitionView]:
-        """Merge an answer, which may be old; return the partitions whose leader has changed, those that known
-        topics have got, and those of topics that were deleted."""
+        """Merge a response, which may be stale, and return the affected partitions.
+
+        A partition is affected if its leader changed, if it was added to a known topic, or if its topic was
+        deleted.
+        """
         changed: list[PartitionView] = []
         for row in response.topics:
             changed += self._merge_row(row, response.version)
         return changed + self.forget(response.unknown_topics, response.version)
 
     def learn(self, row: TopicRow, version: int) -> list[PartitionView]:
-        """Merge what the metadata group's leader has said about a topic, as of ``version``. Older answers do
-        not count any more."""
+        """Merge a topic as the metadata leader described it at ``version``. Older responses are ignored from
+        now on.
+        """
         changed = self._merge_row(row, version)
         self.version = max(self.version, version)
         return changed
@@ -146,11 +152,13 @@ class MetadataCache:
         if known is None and version < self.version:  # the topic may have been deleted since
             return []
         self.topics[row.name] = TopicView(row, version)
-        return [] if known is None else known.mark_deleted()  # and created again under the same name
+        return [] if known is None else known.mark_deleted()  # the topic was recreated under the same name
 
     def forget(self, names: Iterable[str], version: int) -> list[PartitionView]:
-        """Remove topics that do not exist as of ``version``, and return their partitions. Older answers, by
-        which they exist, do not count any more."""
+        """Remove topics that do not exist as of ``version``, and return their partitions.
+
+        Older responses that still list these topics are ignored from now on.
+        """
         gone: list[PartitionView] = []
         for name in names:
             known = self.topics.get(name)

@@ -1,7 +1,8 @@
 """The client that all blocking handles of a Log share in one process.
 
-Its connections belong to the process's I/O thread (``io_thread``). After a fork the child makes new ones, and
-never frees the inherited ones, for the reason given there (but see ``forks``).
+Its connections belong to the process's I/O thread. A forked child opens new connections and never frees the
+inherited objects, for the reason given in ``io_thread``. The child does release the inherited sockets, as
+described in ``forks``.
 """
 
 from __future__ import annotations
@@ -33,29 +34,34 @@ REFRESH_TIMEOUT_S: Final = 10.0
 CLOSE_TIMEOUT_S: Final = 2.0
 
 attach: Callable[[], None] | None = None
-"""Attaches this process to the Ray in which its cluster runs. None: it is attached already, or
-does not belong there. Set by commands that have connected without Ray."""
+"""A function that attaches this process to the Ray cluster on which raftlog runs. CLI commands that connected
+without Ray set it. It is None if the process is already attached, or should never attach.
+"""
 
 _clients: weakref.WeakSet[ProcessClient] = weakref.WeakSet()
 _leaving: set[ProcessClient] = set()
-"""Clients whose Log is garbage, until they have delivered."""
+"""Clients whose Log was garbage-collected. They are kept alive here until they have delivered their
+records.
+"""
 _inherited: list[ProcessClient] = []
 """Clients of the parent process after a fork: never used, and never freed."""
 
 
 class Connects(Protocol):
-    """A :class:`raftlog.Log`."""
+    """The part of :class:`raftlog.Log` that handles need: access to its client in this process."""
 
     def _connected(self) -> ProcessClient: ...
 
 
 class Closable(Protocol):
-    """A producer, a consumer or a ``log.process``."""
+    """A handle that is closed together with its Log, such as a producer, a consumer or the result of
+    ``log.process``.
+    """
 
     def close(self) -> None: ...
 
     def _end(self) -> None:
-        """The process ends, and the user has not closed this. Raises nothing."""
+        """Prepare for process exit, if the user has not closed the handle. This method never raises."""
 
 
 class ProcessClient:
@@ -69,8 +75,9 @@ class ProcessClient:
         self.handles: weakref.WeakSet[Closable] = weakref.WeakSet()
         """The handles that have to be closed before the connections."""
         _clients.add(self)
-        if threading.main_thread().is_alive():  # later the functions of atexit may run, and no more are added
-            # Run before Ray's, which has been registered by now if the cluster is in Ray.
+        if threading.main_thread().is_alive():  # otherwise atexit may already be running
+            # Re-register so that this runs before Ray's atexit function, which is registered by now if the
+            # cluster runs on Ray.
             atexit.unregister(_at_exit)
             atexit.register(_at_exit)
 
@@ -78,7 +85,7 @@ class ProcessClient:
         """Close the handles, then the connections.
 
         Raises:
-            DeliveryFailed: of a producer. The other handles are closed all the same.
+            DeliveryFailed: A producer could not deliver all records. The other handles are still closed.
         """
         first = FirstError()
         try:
@@ -90,7 +97,7 @@ class ProcessClient:
         first.reraise()
 
     def close_soon(self) -> None:
-        """Nobody has the Log any more: deliver and disconnect in the background."""
+        """Deliver buffered records and disconnect in the background, after the Log was garbage-collected."""
         _leaving.add(self)
         self.io.spawn(self._leave(self.cluster))
 
@@ -101,8 +108,10 @@ class ProcessClient:
             _leaving.discard(self)
 
     def end(self) -> None:
-        """Deliver, leave groups and disconnect, because the process ends. Other functions of ``atexit`` may
-        connect again."""
+        """Deliver buffered records, leave groups and disconnect at process exit.
+
+        Later ``atexit`` functions can still use the client, which then reconnects.
+        """
         for handle in list(self.handles):
             handle._end()
         self.io.call(self.cluster.dependents.close_all(max(ending.patience.left(), CLOSE_TIMEOUT_S)))
@@ -120,8 +129,10 @@ async def _make(bootstrap: Bootstrap) -> ClusterClient:
 
 
 def process_client(bootstrap: Bootstrap) -> ClusterClient:
-    """A new client on the running loop. All clients of a process have the same id in the brokers' logs, and
-    share the producer ids that closed producers have left."""
+    """Create a cluster client on the running loop.
+
+    All clients of a process have the same id in the brokers' logs, and share a pool of reusable producer ids.
+    """
     client = ClusterClient(
         dataclasses.replace(real_runtime(), network=network_for(bootstrap)),
         bootstrap,
@@ -134,10 +145,13 @@ def process_client(bootstrap: Bootstrap) -> ClusterClient:
 
 
 def refresh_through_ray(bootstrap: Bootstrap) -> Callable[[], Awaitable[Bootstrap]]:
-    """A function that asks Ray for the brokers' present addresses. It returns ``bootstrap`` if this process
-    does not use Ray, or if Ray has no such cluster or another one of the same name."""
+    """Return a function that asks Ray for the brokers' current addresses.
 
-    attach_late = attach  # as it is now: this client may outlive it
+    That function returns ``bootstrap`` unchanged if this process does not use Ray, if Ray has no such
+    cluster, or if the name now belongs to a different cluster.
+    """
+
+    attach_late = attach  # capture the global now, because it may be reset while this client lives
 
     def find() -> Bootstrap:
         is_outside = bootstrap.credentials is not None and bootstrap.transport is None
@@ -154,13 +168,14 @@ def refresh_through_ray(bootstrap: Bootstrap) -> Callable[[], Awaitable[Bootstra
         if found.cluster_id != bootstrap.cluster_id:
             return bootstrap
         if bootstrap.credentials is not None:
-            return msgspec.structs.replace(bootstrap, addresses=found.addresses)  # still the same user
+            # keep the user's credentials
+            return msgspec.structs.replace(bootstrap, addresses=found.addresses)
         return msgspec.structs.replace(found, transport=bootstrap.transport)
 
     async def refresh() -> Bootstrap:
         try:
             looking = asyncio.get_running_loop().run_in_executor(None, find)
-        except RuntimeError:  # the process ends, and there are no more threads
+        except RuntimeError:  # the process is exiting, so no thread can be started
             return bootstrap
         return await looking
 
@@ -168,7 +183,7 @@ def refresh_through_ray(bootstrap: Bootstrap) -> Callable[[], Awaitable[Bootstra
 
 
 def is_attached() -> bool:
-    """Whether this process is connected to a Ray cluster."""
+    """Return whether this process is connected to a Ray cluster."""
     ray = sys.modules.get("ray")
     return ray is not None and ray.is_initialized()
 
@@ -184,7 +199,7 @@ if hasattr(os, "register_at_fork"):
 
 
 def _at_exit() -> None:
-    """Deliver and disconnect; see ``ending``."""
+    """Deliver buffered records and disconnect all clients at process exit. See the ``ending`` module."""
     ending.flush_logging()
     ending.has_begun = True
     clients = [client for client in {*_clients, *_leaving} if client.pid == os.getpid()]
@@ -197,16 +212,21 @@ def _at_exit() -> None:
 
 
 def _before_exit(pid: int) -> None:
-    """Start the I/O thread if nobody has used a Log yet: the first to do so may be a function of ``atexit``,
-    and these can start no threads."""
+    """Start the I/O thread just before exit, in case no Log has been used yet.
+
+    The first user of a Log may be an ``atexit`` function, and these functions cannot start threads.
+    """
     if pid == os.getpid():  # children of multiprocessing end without atexit
         with contextlib.suppress(ConfigError):  # gevent or eventlet has replaced threads
             io_thread()
 
 
 def _before_exit_of_child() -> None:
-    """A process that ``multiprocessing`` has forked waits for its threads, and ends without ``atexit``. So
-    the last of these threads delivers."""
+    """Arrange for buffered records to be delivered when a forked ``multiprocessing`` child exits.
+
+    Such a child waits for its threads but skips ``atexit``, so an extra thread waits for all others and then
+    delivers.
+    """
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is None or multiprocessing.parent_process() is None:
         return
@@ -217,7 +237,7 @@ def _before_exit_of_child() -> None:
 def _after_other_threads() -> None:
     ours = threading.current_thread(), threading.main_thread()
     while others := [each for each in threading.enumerate() if not each.daemon and each not in ours]:
-        with contextlib.suppress(RuntimeError):  # it is just being started
+        with contextlib.suppress(RuntimeError):  # the thread is still starting
             others[0].join()
     _at_exit()
 

@@ -1,10 +1,9 @@
 """A pool of producer ids for reuse.
 
-A producer that is closed without failures puts its producer id into the pool, with the sequence that each
-partition expects next. The next producer of the process takes it from there. So thousands of short-lived
-producers, one in every Ray task, do not need thousands of ids, each of which the partitions would have to
-remember for a day. An identity belongs to one producer at a time, and a forked child gets none of its
-parent's.
+A producer that closes without failures returns its producer id to the pool, together with the next sequence
+number for each partition. The next producer in the process reuses it. Thousands of short-lived producers,
+such as one per Ray task, therefore do not need thousands of ids, each of which the partitions would have to
+remember for a day. An id belongs to one producer at a time, and a forked child inherits none from its parent.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 EPOCH_MAX: Final = 2**15 - 1
 LEASES_MAX: Final = 64
-"""So many free identities a process keeps for each cluster."""
+"""The maximum number of unused producer ids that a process keeps per cluster."""
 
 PartitionKey: TypeAlias = tuple[bytes, int]
 """A partition: (topic id, index)."""
@@ -27,12 +26,14 @@ class Identity(NamedTuple):
     epoch: int
 
     def renewed(self) -> Identity | None:
-        """Return the producer's next epoch, which fences this one; None after the last."""
+        """Return the identity with the next epoch, which fences this one, or None if the epochs are
+        exhausted.
+        """
         return Identity(self.producer_id, self.epoch + 1) if self.epoch < EPOCH_MAX else None
 
 
 class Lease:
-    """An identity, and the next sequence of each partition written under it."""
+    """A producer id and epoch, with the next sequence number for each partition that it has written to."""
 
     __slots__ = ("identity", "sequences")
 
@@ -42,7 +43,7 @@ class Lease:
 
 
 class ProducerIdPool:
-    """Identities that no producer uses now. Thread-safe."""
+    """A thread-safe pool of producer identities that are not currently in use."""
 
     def __init__(self) -> None:
         self._free: list[Lease] = []
@@ -55,7 +56,7 @@ class ProducerIdPool:
             return None
 
     def give_back(self, lease: Lease) -> None:
-        """Return an identity, for the next producer."""
+        """Return an identity to the pool, for the next producer to reuse."""
         if len(self._free) < LEASES_MAX:
             self._free.append(lease)
 

@@ -1,7 +1,7 @@
-"""Retries as tenacity policies that use the running loop's clock and the Random of the client's Runtime.
+"""Retry policies for tenacity that use the running loop's clock and the client's seeded random generator.
 
-tenacity's own ``stop_after_delay`` and ``wait_random_exponential`` use the real clock and the global Random,
-so a simulation could not be repeated from its seed.
+tenacity's own ``stop_after_delay`` and ``wait_random_exponential`` use the real clock and the global random
+generator, so a simulation could not be reproduced from its seed.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """How long to wait before the next attempt: exponential, with jitter.
+    """Exponential backoff with jitter.
 
     The default grows slowly (20, 26, 34 ms …), because an election takes 100 to 150 ms. Each wait is about a
-    third of the time since the first failure, so a new leader is found at most a third too late.
+    third of the time since the first failure, so finding a new leader takes at most a third longer than the
+    election.
     """
 
     first_s: float = 0.020
@@ -41,17 +42,19 @@ BACKOFF = Backoff()
 
 
 def is_retriable(error: BaseException) -> bool:
-    """Whether the same call may succeed later."""
+    """Return whether retrying the call that raised this error may succeed."""
     return isinstance(error, RaftlogError) and error.retriable
 
 
 class Doubts:
-    """Tells whether an attempt may have succeeded whose answer was lost. Then the next one is refused because
-    what it asks for is done.
+    """Tracks whether an earlier attempt of a request may have succeeded although its response was lost.
+
+    The retry of such an attempt is rejected, for example with TopicExists, and the caller can treat that as
+    success.
 
     Attributes:
-        has_any: whether there was one.
-        reason: what a broker said that has done it and waits for others.
+        has_any: Whether any attempt had an unknown outcome.
+        reason: The message of a broker that made the change but is still waiting for other brokers.
     """
 
     __slots__ = ("has_any", "reason")
@@ -61,7 +64,7 @@ class Doubts:
         self.reason = ""
 
     def retriable(self, error: BaseException) -> bool:
-        """As :func:`is_retriable`, for each error of the call."""
+        """Record whether the attempt's outcome is unknown, and return :func:`is_retriable` for its error."""
         if isinstance(error, RaftlogError) and error.indeterminate:
             self.has_any = True
             if isinstance(error, Busy):
@@ -77,20 +80,19 @@ async def retry(
     retriable: Callable[[BaseException], bool] = is_retriable,
     backoff: Backoff = BACKOFF,
 ) -> T:
-    """Repeat a call until it succeeds, fails with an error that is not retriable, or the deadline is too
-    near.
+    """Repeat a call until it succeeds, raises a non-retriable error, or has no time left for another attempt.
 
     Args:
-        call: the call to repeat.
-        random: the Random for the jitter.
-        deadline: in seconds on the running loop's clock. No attempt starts after it.
-        retriable: whether another attempt may help after an error.
-        backoff: how long to wait between attempts.
+        call: The call to repeat.
+        random: The random generator for the jitter.
+        deadline: A time on the running loop's clock, in seconds. No attempt starts after it.
+        retriable: Returns whether an error is worth another attempt.
+        backoff: Determines the wait between attempts.
 
     Raises:
-        Exception: the error of the last attempt.
+        Exception: The error of the last attempt.
     """
-    # Most calls succeed at once, and tenacity would take longer for them than the call itself.
+    # Fast path: most calls succeed on the first attempt, and tenacity's overhead would exceed their cost.
     try:
         return await call()
     except Exception as error:  # noqa: BLE001 - tenacity raises it again, or waits and repeats the call

@@ -1,6 +1,7 @@
-"""Finds the topic or group that a mistyped name may have meant.
+"""Suggests the topic or group that the user may have meant by a mistyped name.
 
-The candidates are what brokers list for this client, so a user learns no name that it may not describe.
+The candidates are the names that brokers list for this client, so users never see a name that they are not
+allowed to describe.
 """
 
 from __future__ import annotations
@@ -15,16 +16,18 @@ from raftlog.errors import RaftlogError
 from raftlog.names import did_you_mean
 
 LIST_TIMEOUT_S: Final = 2.0
-"""How long the names may take. They only improve a message."""
+"""The timeout for listing candidate names. It is short because the names only improve an error message."""
 TOPICS_KEPT_S: Final = 10.0
-"""A program that waits for a topic has them listed only so often."""
+"""The topic list is cached for this time, so that a program that polls for a missing topic does not list all
+topics each time.
+"""
 _GROUPS_KEPT_MAX: Final = 1000
 
 Lister = Callable[[], Awaitable[list[str]]]
 
 
 class Suggestions:
-    """Those of one client. Its methods return what :func:`raftlog.names.did_you_mean` does."""
+    """Builds "did you mean" hints for one client, in the format of :func:`raftlog.names.did_you_mean`."""
 
     def __init__(self) -> None:
         self._topics: list[str] = []
@@ -37,7 +40,8 @@ class Suggestions:
         if now - self._listed_at >= TOPICS_KEPT_S:
             self._listed_at = now
             self._topics = await _quickly(list_all)
-        # "orders.dead" and "orders.results" are missing until they are needed, and no slips for "orders"
+        # "orders.dead" and "orders.results" are created on demand, so do not treat them as typos for
+        # "orders".
         names = {each for each in (*known, *self._topics) if not name.startswith(f"{each}.")}
         return did_you_mean(name, names)
 
@@ -46,7 +50,7 @@ class Suggestions:
         return did_you_mean(name, await _quickly(list_all))
 
     def is_first_use(self, group: str) -> bool:
-        """Whether this client has not asked this about the group before."""
+        """Record that this client uses the group, and return whether this is the first time."""
         if group in self._groups_used:
             return False
         if len(self._groups_used) >= _GROUPS_KEPT_MAX:

@@ -16,14 +16,14 @@ from raftlog.net.tls import ClientTls, ServerTls
 log = logging.getLogger("raftlog.client")
 
 STREAMS_S: Final = 1.0
-"""How long ``transport="auto"`` waits for a port to answer."""
+"""How long ``transport="auto"`` waits for a TCP connection to a broker's port."""
 
 _Made = tuple[asyncio.Transport, StreamProtocol]
 _Factory = Callable[[], StreamProtocol]
 
 
 class Tunnels(Protocol):
-    """Makes connections inside actor calls; see ``raftlog.actors.tunnels``."""
+    """Opens connections that are tunnelled through Ray actor calls. See ``raftlog.actors.tunnels``."""
 
     async def addresses(self) -> list[Address]:
         """Return the addresses of the brokers whose actors can be called now."""
@@ -35,17 +35,17 @@ class Tunnels(Protocol):
 class ChosenNetwork:
     """A Network that uses the transport which the user has chosen.
 
-    With "auto" it uses streams, unless brokers' actors answer and none of their ports does. It then uses
-    actor calls for as long as the client lives.
+    With "auto" it uses TCP streams, unless the brokers' actors respond while none of their ports does. In
+    that case it uses actor calls for the rest of the client's lifetime.
 
     Args:
-        wanted: "actor" or "auto".
-        cluster: the cluster's name, for log lines.
-        streams: connects to ports.
-        tunnels: connects inside actor calls.
+        wanted: The requested transport, "actor" or "auto".
+        cluster: The cluster's name, for log messages.
+        streams: The network that opens TCP connections.
+        tunnels: Opens connections through actor calls.
 
     Attributes:
-        transport: "streams" or "actor"; "auto" until one of them is chosen.
+        transport: "streams" or "actor", or "auto" until one of them has been chosen.
     """
 
     def __init__(self, wanted: str, cluster: str, streams: Network, tunnels: Tunnels) -> None:
@@ -93,7 +93,7 @@ class ChosenNetwork:
         if self._choice is None or self._choice.done():
             self._choice = asyncio.get_running_loop().create_task(self._look())
             self._choice.add_done_callback(ignore_exception)
-        await asyncio.shield(self._choice)  # others may wait for it after this caller's timeout
+        await asyncio.shield(self._choice)  # this caller's timeout must not cancel it for other waiters
 
     async def _look(self) -> None:
         addresses = await self._tunnels.addresses()
@@ -120,7 +120,7 @@ class ChosenNetwork:
 
 
 def network_for(bootstrap: Bootstrap) -> Network:
-    """Make the Network for a client of this process."""
+    """Create the Network for the transport that the bootstrap specifies."""
     if bootstrap.transport in (None, "streams"):
         return RealNetwork()
     from raftlog.actors.tunnels import ActorTunnels
@@ -129,5 +129,5 @@ def network_for(bootstrap: Bootstrap) -> Network:
 
 
 def transport_of(network: Network) -> str:
-    """Return "streams" or "actor"; "auto" if that is not chosen yet."""
+    """Return the network's transport: "streams", "actor", or "auto" if it has not been chosen yet."""
     return network.transport if isinstance(network, ChosenNetwork) else "streams"

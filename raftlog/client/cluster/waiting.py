@@ -1,7 +1,8 @@
-"""How threads and tasks wait for something that happens on the event loop.
+"""Lets threads and tasks wait for something that happens on the event loop.
 
-Whoever waits gives a callback. If the wait ends before it is called, it is taken back: a program may ask an
-idle topic a hundred times a second, for years.
+A waiter registers a callback. If the wait ends before the callback is called, the callback is unregistered.
+Otherwise callbacks would pile up, because a program may poll an idle topic a hundred times a second for
+years.
 """
 
 from __future__ import annotations
@@ -17,12 +18,13 @@ from raftlog.client.cluster.inbox import acquire_within
 
 Call: TypeAlias = Callable[[], object]
 Register: TypeAlias = Callable[[Call], Call]
-"""Is given a callback, which is to be called once, from any thread, at once or later. Returns what takes it
-back."""
+"""A function that registers a callback and returns a function that unregisters it. The callback is called
+once, either immediately or later, and from any thread.
+"""
 
 
 class Waiters:
-    """Callbacks to be called once, when something happens. Any thread may use this."""
+    """A set of one-shot callbacks that wait for an event. Thread-safe."""
 
     __slots__ = ("_waiting",)
 
@@ -33,26 +35,26 @@ class Waiters:
         return bool(self._waiting)
 
     def add(self, callback: Call) -> Call:
-        """See :data:`Register`."""
+        """Register a callback, and return a function that unregisters it."""
         self._waiting[callback] = callback
         return partial(self._waiting.pop, callback, None)
 
     def wake(self) -> None:
-        """Call those that are waiting now."""
+        """Call and remove all currently registered callbacks."""
         for each in list(self._waiting):
-            callback = self._waiting.pop(each, None)  # None: another thread was quicker
+            callback = self._waiting.pop(each, None)  # None if another thread removed it first
             if callback is not None:
                 callback()
 
 
 def block_until(register: Register, timeout: float | None) -> bool:
-    """Block the calling thread until the callback is called that ``register`` gets.
+    """Register a callback with ``register``, and block the calling thread until the callback is called.
 
     Args:
-        timeout: seconds; None waits without a limit.
+        timeout: The timeout in seconds, or None to wait without a limit.
 
     Returns:
-        False if it was not called within ``timeout`` seconds.
+        True if the callback was called, and False on timeout.
     """
     latch = threading.Lock()
     latch.acquire()
@@ -67,7 +69,7 @@ def block_until(register: Register, timeout: float | None) -> bool:
 
 
 async def wait_until(register: Register, timeout: float | None) -> bool:
-    """Do what :func:`block_until` does, for a task. The callback has to be called on the running loop."""
+    """Wait like :func:`block_until`, but in a task. The callback must be called on the running loop."""
     arrived: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     take_back = register(partial(_settle, arrived))
     try:
@@ -90,7 +92,7 @@ def _settle(future: asyncio.Future[None]) -> None:
 
 
 class Deadline:
-    """The end of a timeout."""
+    """The point in time at which a timeout expires."""
 
     __slots__ = ("_at", "_clock")
 
@@ -99,9 +101,9 @@ class Deadline:
         self._at = None if timeout is None else clock() + timeout
 
     def left(self) -> float | None:
-        """Return the seconds left, at least 0; None if there is no limit."""
+        """Return the remaining seconds (at least 0), or None if there is no limit."""
         return None if self._at is None else max(self._at - self._clock(), 0.0)
 
     def over(self) -> bool:
-        """Whether the timeout has passed."""
+        """Return whether the timeout has expired."""
         return self._at is not None and self._clock() >= self._at

@@ -1,9 +1,13 @@
-"""The consumer without its interface: fetching, positions, group membership, rebalances and commits.
+"""The consumer's core: fetching, positions, group membership, rebalances and commits.
 
-``sync.consumer`` and ``aio.consumer`` are built on it.
+The user-facing ``sync.consumer`` and ``aio.consumer`` are built on this package.
 
-Begin with ``core``, which hands out records, and ``assignment``, which explains positions and what an
-interrupted call leaves behind. ``assigned_partition`` and ``fetcher`` bring the records; ``group_membership``
-and ``rebalance`` decide which partitions they come from; ``actions`` says how both interfaces share what has
-to wait. ``table_follower`` keeps the newest value of each key for ``log.table``.
+Start reading at ``core``, which returns records to the user, and ``assignment``, which explains positions and
+what happens when a call is interrupted. ``assigned_partition`` and ``fetcher`` fetch the records, and
+``group_membership`` and ``rebalance`` decide which partitions they come from. ``actions`` explains how the
+two interfaces share code that has to wait. ``table_follower`` keeps the newest value of each key for
+``log.table``.
+
+Brokers return records as *frames*. A frame is one encoded Raft log entry, which holds a record batch or a
+command.
 """

@@ -1,13 +1,13 @@
-"""What a consumer has to wait for, apart from how its user waits.
+"""Actions, which let the blocking and the asyncio consumer share logic that has to wait.
 
-A rebalance, a commit or the search for a position takes several steps, some of which wait. Each is written
-once, as a generator that yields *actions* and is sent their results. It knows neither threads nor event
-loops. The blocking and the asynchronous consumer carry out the actions, each in its own way
+A rebalance, a commit or a position lookup takes several steps, some of which wait. Each of these operations
+is written once, as a generator that yields *actions* and receives their results. The generator knows nothing
+about threads or event loops. The blocking and the asyncio consumer each perform the actions in their own way
 (``Consumer._perform``).
 
-The generators change the consumer's state, and they run where the consumer is used. The coroutines that they
-yield run on the event loop and must not change it: if the user's thread is interrupted, a coroutine may still
-be running when the consumer is used again.
+The generators change the consumer's state, and they run in the user's thread or task. The coroutines that
+they yield run on the event loop and must not change that state: if the user's thread is interrupted, a
+coroutine may still be running when the consumer is used again.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Callback:
-    """Call one of the user's functions. A result that can be awaited is awaited by the asynchronous
-    consumer."""
+    """An action that calls one of the user's rebalance callbacks. The asyncio consumer awaits an awaitable
+    result.
+    """
 
     function: Callable[[list[TopicPartition]], Any]
     partitions: list[TopicPartition]
@@ -39,11 +40,11 @@ class Callback:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Wait until a callback is called, or until the timeout is over.
+    """An action that waits until a callback is called or the timeout expires.
 
     Attributes:
-        register: is given the callback, and returns what takes it back.
-        timeout: seconds; None: no limit.
+        register: Registers the callback, and returns a function that unregisters it.
+        timeout: The timeout in seconds, or None for no limit.
     """
 
     register: Register
@@ -52,13 +53,18 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Rebalance:
-    """Carry out other actions, and set ``handler.in_progress`` meanwhile. Only the caller's ``finally`` can
-    reset that whatever interrupts it: a generator that was interrupted may live on in a traceback."""
+    """An action that performs nested actions while ``handler.in_progress`` is set.
+
+    The flag is managed by the code that performs the action, because only its ``finally`` block is sure to
+    run after an interrupt. An interrupted generator may stay alive in a traceback.
+    """
 
     handler: RebalanceHandler
     actions: Actions[None]
 
 
 Action: TypeAlias = Callback | Wait | Rebalance | Coroutine[Any, Any, Any]
-"""A coroutine is to be run on the event loop of the cluster's client."""
+"""A step that the consumer performs for a generator. A coroutine is run on the cluster client's event
+loop.
+"""
 Actions: TypeAlias = Generator[Action, Any, T]

@@ -1,12 +1,13 @@
-"""One partition of a consumer: its position, what was fetched ahead, and what is decoded.
+"""The consumer's state for one partition: its position, the prefetched data and the decoded records.
 
 The event loop and the consumer's thread share this state without a lock, because each field is written by
-only one of them. The fetcher, on the loop, adds chunks of frames to a :class:`FetchBuffer`. The consumer
-takes them out and decodes them. A seek or a reset replaces the buffer in one step, so the answer to an
-earlier request goes to the old buffer, which nobody reads any more.
+only one of them. The fetcher, on the loop, adds chunks of frames (encoded log entries) to a
+:class:`FetchBuffer`. The consumer removes and decodes them. A seek or a reset replaces the buffer atomically,
+so the response to an earlier request lands in the old buffer, which is no longer read.
 
-Control batches and batches of aborted transactions are never decoded: the position moves over them. It also
-moves over offsets whose records compaction has removed, to the next record or behind the batch.
+Control batches and batches of aborted transactions are never decoded, and the position skips them. The
+position also skips offsets whose records compaction has removed, moving to the next record or to the end of
+the batch.
 """
 
 from __future__ import annotations
@@ -27,28 +28,34 @@ from raftlog.record.types import TopicPartition
 _LENGTH_KIND_TERM: Final = struct.Struct(">I8xBxQ")
 _BATCH: Final = int(FrameKind.BATCH)
 COMMITTED: Final = -3
-"""Look up the offset that the consumer's group has committed. (``net.rpc`` has the numbers of other
-lookups.)"""
+"""A sentinel offset that means "start at the group's committed offset". ``net.rpc`` defines the other
+sentinels.
+"""
 GROUP_BEGINS: Final = -4
-"""Look up the end of the partition, and commit it for the group. If the next records have to be read again,
-they are read from there, and not from a later end."""
+"""A sentinel offset that means "start at the end of the partition, and commit that offset for the group". If
+the following records have to be read again, the group then resumes from that offset rather than from a later
+end.
+"""
 
 Decoder: TypeAlias = Callable[..., Sequence[Any]]
-"""Called with (batch, topic, partition, check=False), returns the records as a sequence that can be
-sliced."""
+"""A function that takes (batch, topic, partition, check=False) and returns the records as a sliceable
+sequence.
+"""
 Aborted = list[tuple[int, int, int]]
-"""(producer id, first offset, offset of the marker): the producer's batches in between are not handed out."""
+"""Aborted transactions, as (producer id, first offset, marker offset). The producer's batches between the two
+offsets are skipped.
+"""
 
 
 class FetchBuffer:
-    """What was fetched of one partition since the last seek or reset.
+    """The data that was prefetched for one partition since the last seek or reset.
 
     Args:
-        start: the offset where reading begins; None: it has to be looked up.
-        reset: what to look up then: OFFSET_EARLIEST, OFFSET_LATEST, COMMITTED or GROUP_BEGINS. None: to
-            have no offset is an error.
-        last_term: the term of the record before ``start``, if that was read.
-        error: why nothing can be fetched.
+        start: The offset where reading begins, or None if it has to be looked up.
+        reset: The offset to look up if ``start`` is None: OFFSET_EARLIEST, OFFSET_LATEST, COMMITTED or
+            GROUP_BEGINS. With None, a missing offset is an error.
+        last_term: The term of the record before ``start``, if that record was read.
+        error: The error that prevents fetching, if any.
     """
 
     __slots__ = (
@@ -75,15 +82,17 @@ class FetchBuffer:
     ) -> None:
         self.reset = reset
         self.error = error
-        """Raised when everything before it was handed out."""
+        """An error to raise once all records before it have been returned to the user."""
         self.looking_up = False
         self.pause_until = 0.0
         self.failures = 0
         self.chunks: deque[tuple[memoryview, Aborted]] = deque()
         self.fetched_bytes = 0
-        """Bytes of all chunks that were ever added."""
+        """The total size of all chunks ever added to the buffer."""
         self.taken_bytes = 0
-        """Bytes of the chunks that the consumer has taken out. It writes no other field."""
+        """The total size of the chunks that the consumer has removed. This is the only field that the
+        consumer writes.
+        """
         self.start: int | None = None
         if start is None:
             self.fetch_offset, self.last_term, self.start_term = 0, last_term, last_term
@@ -91,23 +100,24 @@ class FetchBuffer:
             self.begin(start, last_term)
 
     def begin(self, start: int, last_term: int = UNKNOWN_TERM) -> None:
-        """Begin to read at this offset."""
+        """Set the offset at which fetching starts."""
         self.fetch_offset, self.last_term, self.start_term = start, last_term, last_term
-        self.start = start  # last, because the consumer reads it first
+        self.start = start  # written last, because the consumer's thread reads it first
 
     @property
     def buffered(self) -> int:
-        """Bytes that were fetched and are not decoded."""
+        """The number of bytes that have been fetched but not yet decoded."""
         return self.fetched_bytes - self.taken_bytes
 
 
 class AssignedPartition:
-    """One partition that a consumer holds.
+    """The state of one partition that is assigned to a consumer.
 
     Args:
-        view: the partition, as the cluster's metadata has it.
-        reset: where to begin; see :class:`FetchBuffer`.
-        changed: where the partition marks itself when the fetcher has to look at it.
+        view: The partition's cached metadata.
+        reset: Where to start reading. See :class:`FetchBuffer`.
+        changed: The fetcher's set of changed partitions, to which this partition adds itself when it needs
+            attention.
     """
 
     __slots__ = (
@@ -141,16 +151,22 @@ class AssignedPartition:
         self._changed = changed
         self.name = TopicPartition(view.topic, view.index)
         self.stop_offset: int | None = None
-        """Hand out no records from this offset on."""
+        """If set, records at or after this offset are not returned."""
         self.paused = False
         self.is_new = False
-        """The group has assigned it, and ``on_assigned`` was not called for it yet."""
+        """True if the group has assigned the partition, but ``on_assigned`` has not been called for it
+        yet.
+        """
         self.committed: int | None = None
-        """The offset that the group has committed; None: unknown."""
+        """The group's committed offset, or None if it is unknown."""
         self.latest_commit: object = None
-        """Identifies the newest commit. Only that one sets ``committed`` when it returns."""
+        """A token that identifies the most recent commit. Only that commit updates ``committed`` when it
+        completes.
+        """
         self.has_committed = False
-        """This consumer has sent a commit, so GROUP_BEGINS must not commit an offset any more."""
+        """True once this consumer has sent a commit, after which a GROUP_BEGINS lookup must not commit its
+        offset.
+        """
         self.jump(None, reset)
 
     def jump(
@@ -161,68 +177,81 @@ class AssignedPartition:
         last_term: int = UNKNOWN_TERM,
         error: Exception | None = None,
     ) -> None:
-        """Continue at another offset, and drop what was fetched ahead. The arguments are those of
-        :class:`FetchBuffer`."""
+        """Move the position to another offset, and discard the prefetched data.
+
+        The arguments are those of :class:`FetchBuffer`.
+        """
         buffer = FetchBuffer(offset, reset, last_term, error)
-        # Nothing is called from here on: no signal handler sees a half-finished jump, or leaves one behind.
+        # No function calls follow, so a signal handler can neither see nor leave behind a half-finished jump.
         self.ready = 0
-        """Index in ``decoded`` up to which an iteration takes record after record without any other check."""
+        """The index in ``decoded`` up to which an iterator may return records without further checks."""
         self.committed_ahead = 0
-        """The offset up to which records were committed before an iteration hands them out (auto commit)."""
+        """With ``enable_auto_commit``, the offset up to which records were committed before the iterator
+        returns them.
+        """
         self.frames: tuple[memoryview, Aborted, Iterator[tuple[FrameHeader, int]]] | None = None
-        """The chunk that is being decoded, frame by frame."""
+        """The fetched chunk that is being decoded, its aborted transactions, and an iterator over its log
+        entries (frames).
+        """
         self._batch: memoryview | None = None
-        """The batch that ``decoded`` was made from."""
+        """The encoded batch from which ``decoded`` was produced."""
         self.decoded: Sequence[Any] = ()
-        """The records of one batch, in a list or as columns."""
+        """The decoded records of one batch, as a list or as Arrow columns."""
         self.cursor = 0
-        """Index in ``decoded`` of the next record to hand out."""
+        """The index in ``decoded`` of the next record to return."""
         self.first_offset: int | None = None
-        """Offset of the first record in ``decoded``. None: nothing was decoded since the last jump."""
+        """The offset of the first record in ``decoded``, or None if nothing has been decoded since the last
+        seek.
+        """
         self._offsets: Sequence[int] | None = None
-        """The offsets of the records in ``decoded``, and the one after their batch. None: the records follow
-        one another without gaps."""
+        """The offsets of the records in ``decoded``, followed by the batch's end offset. The value is None if
+        the offsets are consecutive.
+        """
         self._decode: Decoder | None = None
         self._decoded_term = UNKNOWN_TERM
         """The term of the records in ``decoded``."""
         self._term_before = UNKNOWN_TERM
-        """The term of the record before them."""
+        """The term of the record that precedes the records in ``decoded``."""
         self.buffer = buffer
         self._changed[self] = None
 
     def resume(self) -> None:
-        """Hand out records again."""
+        """Unpause the partition, so that its records are returned again."""
         self.paused = False
         self._changed[self] = None
 
     @property
     def position(self) -> int | None:
-        """Offset of the next record to hand out; None: it is being looked up."""
+        """The offset of the next record to return, or None while it is being looked up."""
         first, offsets = self.first_offset, self._offsets
         if first is None:
             return self.buffer.start
         return first + self.cursor if offsets is None else offsets[self.cursor]
 
     def offset_at(self, index: int) -> int:
-        """Offset of a decoded record; with the number of decoded records, the one after them."""
+        """Return the offset of ``decoded[index]``, or the batch's end offset if ``index`` is
+        ``len(decoded)``.
+        """
         assert self.first_offset is not None, "what is decoded has offsets"
         return self.first_offset + index if self._offsets is None else self._offsets[index]
 
     def index_of(self, offset: int) -> int:
-        """Index in ``decoded`` of the first record from this offset on. It may be beyond their number."""
+        """Return the index in ``decoded`` of the first record at or after an offset. It may be out of
+        range.
+        """
         assert self.first_offset is not None, "what is decoded has offsets"
         return offset - self.first_offset if self._offsets is None else bisect_left(self._offsets, offset)
 
     @property
     def position_term(self) -> int:
-        """Term of the record before the position; UNKNOWN_TERM if that was not read."""
+        """The term of the record before the position, or UNKNOWN_TERM if that record was not read."""
         if self.first_offset is None:
             return self.buffer.start_term
         return self._decoded_term if self.cursor else self._term_before
 
     @property
     def buffered(self) -> int:
-        """Bytes that were fetched and are not decoded."""
+        """The number of bytes that have been fetched but not yet decoded."""
         return self.buffer.buffered
 
     @property
@@ -233,7 +262,7 @@ class AssignedPartition:
 
     @property
     def has_something(self) -> bool:
-        """Whether there may be a record to hand out, or an error to raise."""
+        """Whether the partition may have a record to return, or an error to raise."""
         if self.paused or (self.stop_offset is not None and (self.position or 0) >= self.stop_offset):
             return False
         buffer = self.buffer
@@ -242,7 +271,7 @@ class AssignedPartition:
         )
 
     def available(self) -> int:
-        """How many decoded records may be handed out."""
+        """Return the number of decoded records that may be returned to the user."""
         if self.paused:
             return 0
         end = len(self.decoded)
@@ -251,7 +280,9 @@ class AssignedPartition:
         return max(end - self.cursor, 0)
 
     def use_decoder(self, decode: Decoder) -> bool:
-        """Decode the rest of ``decoded`` again, if another decoder has made it. False: no record is left."""
+        """Re-decode the remaining records if a different decoder produced them. Return False if no record
+        remains.
+        """
         if self.cursor >= len(self.decoded):
             return False
         if decode is not self._decode:
@@ -262,16 +293,16 @@ class AssignedPartition:
         return True
 
     def decode_next(self, decode: Decoder) -> bool:
-        """Decode the next batch with records for the user. The position moves over batches without any.
+        """Decode the next batch that has records for the user, skipping batches that have none.
 
         Args:
-            decode: makes records of a batch.
+            decode: The function that turns a batch into records.
 
         Returns:
             False if no such batch is buffered.
 
         Raises:
-            CorruptFrame, CorruptBatch: what was fetched is damaged.
+            CorruptFrame, CorruptBatch: The fetched data is damaged.
         """
         self.ready = 0
         while True:
@@ -296,7 +327,7 @@ class AssignedPartition:
                     self._set_decoded((), parsed.next_offset, header.term)
                     self._batch = None
                     continue
-                # no second check: the frame's checksum covers the same bytes
+                # The batch's checksum is not verified, because the frame's checksum covers the same bytes.
                 decoded = self._decoded(decode, batch, parsed)
                 offsets = None
                 skipped = max(position - parsed.base_offset, 0)
@@ -304,7 +335,7 @@ class AssignedPartition:
                     offsets = [*offsets_of(decoded), parsed.next_offset]
                     skipped = bisect_left(offsets, position)
                     offsets = offsets[skipped:]
-                    if len(offsets) == 1:  # compaction has removed what was left
+                    if len(offsets) == 1:  # compaction has removed all remaining records
                         self._set_decoded((), parsed.next_offset, header.term)
                         self._batch = None
                         continue
@@ -323,24 +354,24 @@ class AssignedPartition:
     def _set_decoded(
         self, decoded: Sequence[Any], first: int, term: int, offsets: Sequence[int] | None = None
     ) -> None:
-        """Replace the decoded records, all of which were handed out.
+        """Replace the decoded records, after all of the previous ones have been returned.
 
         Args:
-            decoded: the next ones; empty: move the position to ``first``.
-            first: their first offset.
-            term: their term.
-            offsets: see ``_offsets``.
+            decoded: The new records. If it is empty, the position moves to ``first``.
+            first: The offset of the first new record.
+            term: The term of the new records.
+            offsets: The records' offsets, if they have gaps. See ``_offsets``.
         """
         before = self.position_term if len(decoded) else term
         if before != term and first != self.position:
-            before = UNKNOWN_TERM  # the record before them was removed by compaction
+            before = UNKNOWN_TERM  # compaction removed the preceding record
         self._term_before = before
         self._decoded_term = term
         self.decoded, self.first_offset, self.cursor, self._offsets = decoded, first, 0, offsets
 
 
 def offsets_of(decoded: Sequence[Any]) -> list[int]:
-    """The offsets of the records of a batch, which are a list or columns."""
+    """Return the offsets of a batch's records, which may be a list or Arrow columns."""
     if isinstance(decoded, list):
         return [record.offset for record in decoded]
     columns: Any = decoded
@@ -349,7 +380,7 @@ def offsets_of(decoded: Sequence[Any]) -> list[int]:
 
 
 def unreadable(name: TopicPartition, header: BatchHeader, error: CorruptBatch) -> CorruptBatch:
-    """The error for a batch that cannot be decoded. It names the batch, and says how to skip it."""
+    """Build the error for a batch that cannot be decoded. It names the batch and explains how to skip it."""
     return CorruptBatch(
         f"{name.topic}[{name.partition}]: the {header.last_offset_delta + 1} records from offset "
         f"{header.base_offset} on cannot be read: {error.message}",
@@ -364,7 +395,7 @@ def unreadable(name: TopicPartition, header: BatchHeader, error: CorruptBatch) -
 
 
 def is_hidden(batch: BatchHeader, aborted: Aborted) -> bool:
-    """Whether the batch belongs to an aborted transaction."""
+    """Return whether the batch belongs to an aborted transaction."""
     return any(
         producer_id == batch.producer_id and first <= batch.base_offset < marker
         for producer_id, first, marker in aborted
@@ -372,13 +403,12 @@ def is_hidden(batch: BatchHeader, aborted: Aborted) -> bool:
 
 
 def end_of(chunk: memoryview) -> tuple[int, int] | None:
-    """The offset after the last record of a range of frames, and the term of that record; None if it has no
-    batch.
+    """Return the end offset and the term of the last batch in a fetched chunk, or None if it has no batch.
 
-    Reads only the frames' headers, so that it takes little time on the event loop.
+    Only the headers of the log entries (frames) are read, because this function runs on the event loop.
 
     Raises:
-        CorruptFrame: the lengths do not add up.
+        CorruptFrame: The frame lengths do not add up to the chunk's size.
     """
     at, size = 0, len(chunk)
     last = None

@@ -1,14 +1,15 @@
 """The partitions that a consumer holds, and how far its user has read each.
 
-A partition's position is the offset after the last record that was handed out. What was fetched or decoded
-ahead never counts.
+A partition's position is the offset after the last record that was returned to the user. Records that were
+only prefetched or decoded never count.
 
-An exception may end a call at any point: Ctrl-C, or whatever else a signal handler raises. So a call that
-takes records first notes in :attr:`Assignment.undo` where the partitions are, and sets that to None as its
-last step. If the next call finds it set, the call before was interrupted, and the records that it took were
-not handed out: :meth:`Assignment.restore_positions` takes them back. CPython runs signal handlers only where
-a function begins, after a call, and at the end of a loop's turn. "Nothing is called from here on" marks code
-that relies on that.
+An exception from Ctrl-C or another signal handler may end a call at any point. A call that takes records
+therefore first saves the partitions' positions in :attr:`Assignment.undo`, and resets that attribute to None
+as its last step. If the next call finds it set, the previous call was interrupted and its records never
+reached the user, so :meth:`Assignment.restore_positions` rewinds the partitions.
+
+CPython runs signal handlers only at the start of a function, after a call, and at the end of a loop
+iteration. Code that relies on this has a comment saying that no function call may follow.
 """
 
 from __future__ import annotations
@@ -37,20 +38,20 @@ from raftlog.record.gap import offsets_between
 from raftlog.record.types import TopicPartition
 
 StopOffsets: TypeAlias = dict[TopicPartition, int]
-"""Partition -> the offset from which on nothing is handed out."""
+"""The offset at which reading stops in each partition. The record at that offset is not returned."""
 RaiseOrReset: TypeAlias = Callable[[AssignedPartition, Exception], None]
 NO_PARTITION: Final = AssignedPartition(PartitionView("", b"", 0, PartitionRow(replicas=[])), None, {})
-"""Stands for no partition: it never has a record."""
+"""A null object for "no partition", which never has a record."""
 
 
 class Assignment:
     """The partitions of one consumer. Only the thread or task that uses the consumer changes them.
 
     Args:
-        config: the consumer's settings.
-        fetcher: keeps the partitions filled.
-        raise_or_reset: called with a partition and its error when everything before the error was handed out.
-            Raises the error, or moves the position.
+        config: The consumer's settings.
+        fetcher: Keeps the partitions' buffers filled.
+        raise_or_reset: Called with a partition and its error, once all records before the error have been
+            returned. It either raises the error or moves the position.
     """
 
     def __init__(self, config: ConsumerConfig, fetcher: Fetcher, raise_or_reset: RaiseOrReset) -> None:
@@ -59,40 +60,46 @@ class Assignment:
         self._fetcher = fetcher
         self._raise_or_reset = raise_or_reset
         self.closed = False
-        """The consumer hands out nothing more."""
+        """True once the consumer is closed and returns no more records."""
         self.partitions: dict[TopicPartition, AssignedPartition] = {}
         self.turns: OrderedDict[AssignedPartition, None] = OrderedDict()
-        """Those that may have something to hand out. The first is the next, and then becomes the last."""
+        """The round-robin queue of partitions that may have records. The first one is read next, and then
+        moves to the end.
+        """
         self._moved: dict[AssignedPartition, None] = {}
-        """Those whose position may not be committed."""
+        """The partitions whose position may differ from the committed offset."""
         self.undo: dict[AssignedPartition, int] | None = None
-        """Positions before the call that is under way, or was interrupted, took records. None: no call takes
-        any."""
+        """The partitions' positions before the current (or interrupted) call took records, so that they can
+        be rewound. The value is None when no call is taking records.
+        """
         self.current = NO_PARTITION
-        """The partition from which an iteration takes record after record."""
+        """The partition from which an iterator is currently returning records."""
         self.reader: object = None
-        """A weak reference to the iteration that may take the next record of ``current`` without looking at
-        anything else."""
+        """A weak reference to the iterator that may take the next record of ``current`` without further
+        checks.
+        """
         self.stop_offsets: StopOffsets | None = None
-        """Where the present reader stops; None: nowhere."""
+        """The offsets at which the current poll or iterator stops, or None if it never stops."""
         self.without_stop_offset: dict[TopicPartition, None] = {}
-        """Partitions that were added since the present reader's stop offsets were looked up."""
+        """The partitions that were added after the current stop offsets were looked up."""
         self._not_stopped: list[AssignedPartition] = []
-        """Partitions that had not reached their stop offsets when that was last checked."""
+        """The partitions that had not reached their stop offsets at the last check."""
 
     # -- which partitions ------------------------------------------------------------------------------------
 
     def names(self) -> list[TopicPartition]:
-        """The partitions, in order."""
+        """Return the sorted names of the partitions."""
         return sorted(self.partitions)
 
     def views(self) -> frozenset[PartitionView]:
-        """The partitions, as the cluster's metadata has them."""
+        """Return the cached metadata of the partitions."""
         return frozenset(each.view for each in self.partitions.values())
 
     def add(self, views: Iterable[PartitionView], *, from_beginning: bool = False) -> None:
-        """Add partitions. From the next :meth:`fetch` on they are read from where the settings say, or from
-        their beginning."""
+        """Add partitions, which are fetched after the next call to :meth:`fetch`.
+
+        Reading starts where the settings specify, or at the first record if ``from_beginning`` is set.
+        """
         reset = OFFSET_EARLIEST if from_beginning else self._reset
         for view in views:
             each = AssignedPartition(view, reset, self._fetcher.changed)
@@ -104,32 +111,33 @@ class Assignment:
                 self.partitions[each.name] = each
 
     def remove(self, partitions: Iterable[AssignedPartition]) -> None:
-        """Remove partitions, and fetch the others."""
+        """Remove partitions, and stop fetching them."""
         for each in partitions:
             self.partitions.pop(each.name, None)
             self.without_stop_offset.pop(each.name, None)
         self.fetch()
 
     def fetch(self) -> None:
-        """Fetch the present partitions, and no others."""
+        """Make the fetcher fetch exactly the currently assigned partitions."""
         self.turns = OrderedDict.fromkeys(self.partitions.values())
         self._moved = dict(self.turns)
         self.current = NO_PARTITION
         self._fetcher.assign(self.turns)
 
     def close(self) -> None:
-        """Hand out nothing more, not even records that were committed before they are handed out. The
-        positions stay as they are."""
+        """Stop returning records, including those that were auto-committed in advance. Positions are
+        unchanged.
+        """
         self.closed = True
         self.current = NO_PARTITION
         self.reader = None
 
     def find(self, place: PartitionName) -> AssignedPartition:
-        """The partition of that name.
+        """Return the assigned partition with this (topic, number).
 
         Raises:
-            UnknownPartition: it is not assigned to this consumer.
-            Closed: the consumer is closed.
+            UnknownPartition: The partition is not assigned to this consumer.
+            Closed: The consumer is closed.
         """
         name = place_of(place)
         each = self.partitions.get(name)
@@ -140,7 +148,9 @@ class Assignment:
         return each
 
     def select(self, places: Sequence[PartitionNames]) -> list[AssignedPartition]:
-        """The partitions of these names, or all if there is no argument. An empty list selects none."""
+        """Return the named partitions, or all if ``places`` is empty. An empty list inside ``places`` selects
+        none.
+        """
         if not places:
             return list(self.partitions.values())
         return [self.find(place) for place in places_of(places)]
@@ -155,50 +165,52 @@ class Assignment:
         *,
         last_term: int = UNKNOWN_TERM,
     ) -> None:
-        """Continue at another offset; see :meth:`AssignedPartition.jump`."""
+        """Move a partition's position to another offset. See :meth:`AssignedPartition.jump`."""
         each.jump(offset, reset, last_term=last_term)
         self._moved[each] = None
         self._fetcher.wake()
 
     def resume(self, each: AssignedPartition) -> None:
-        """Hand out records of a paused partition again."""
+        """Unpause a partition, so that its records are returned again."""
         self.turns[each] = None
         each.resume()
 
     def restore_positions(self) -> None:
-        """Take back what an interrupted call has taken and not handed out."""
+        """Rewind the partitions over the records that an interrupted call took but did not return."""
         for each, position in list((self.undo or {}).items()):
             each.jump(position)
         self.fetch()
         self.undo = None
 
     def handed_out(self, each: AssignedPartition) -> tuple[int | None, int]:
-        """The position behind the last record that the user has, and the term of that record. Records that a
-        call under way has taken do not count."""
+        """Return the position after the last record that the user has received, and that record's term.
+
+        Records that a call in progress has taken, but not yet returned, do not count.
+        """
         if self.undo is not None and each in self.undo:
             return self.undo[each], UNKNOWN_TERM
         return each.position, each.position_term
 
     def uncommitted(self) -> list[AssignedPartition]:
-        """The partitions whose position may not be committed."""
-        for each in list(self._fetcher.news):  # they stay there for take_news()
+        """Return the partitions whose position may differ from the committed offset."""
+        for each in list(self._fetcher.news):  # not removed here: take_news() still needs them
             if self.partitions.get(each.name) is each:
                 self._moved[each] = None
-        moving = {self.current, *(self.undo or ())}  # by an iteration, or by a call that is under way
-        for each in list(self._moved):  # a copy: a signal handler may commit, too
+        moving = {self.current, *(self.undo or ())}  # being advanced by an iterator or a poll
+        for each in list(self._moved):  # iterate over a copy, because a signal handler may also commit
             if each.position == each.committed and each not in moving:
                 self._moved.pop(each, None)
         return list(self._moved)
 
     def note_uncommitted(self, partitions: Iterable[AssignedPartition]) -> None:
-        """It is not known any more what the group has committed of these partitions."""
+        """Mark the committed offsets of these partitions as unknown."""
         for each in partitions:
             each.committed = None
             if self.partitions.get(each.name) is each:
                 self._moved[each] = None
 
     def skip_hidden(self, each: AssignedPartition) -> None:
-        """Move the position over markers and records of aborted transactions, as far as they are fetched."""
+        """Advance the position past any already fetched transaction markers and aborted records."""
         if each.cursor < len(each.decoded) or not (each.buffer.chunks or each.frames):
             return
         undo = self.undo
@@ -209,7 +221,7 @@ class Assignment:
     # -- records ---------------------------------------------------------------------------------------------
 
     def take_news(self) -> None:
-        """Let the partitions to which the fetcher has brought something have a turn."""
+        """Add the partitions for which the fetcher has new data to the round-robin queue."""
         news = self._fetcher.news
         while news:
             each, _ = news.popitem()
@@ -217,7 +229,9 @@ class Assignment:
                 self.turns[each] = self._moved[each] = None
 
     def next_turn(self) -> AssignedPartition | None:
-        """The next partition that has something; None: there is none."""
+        """Return the next partition in round-robin order that has records or an error, or None if there is
+        none.
+        """
         turns = self.turns
         while turns:
             each = next(iter(turns))
@@ -228,13 +242,13 @@ class Assignment:
         return None
 
     def fill(self, each: AssignedPartition, decode: Decoder, *, quiet: bool) -> int:
-        """Decode the partition's next records, unless some are decoded.
+        """Decode the partition's next batch, unless decoded records remain.
 
         Args:
-            quiet: leave an error for later.
+            quiet: Do not raise the partition's error now, but leave it for a later call.
 
         Returns:
-            How many decoded records may be handed out.
+            The number of decoded records that may be returned to the user.
         """
         position = each.position
         if each.paused or (each.stop_offset is not None and (position or 0) >= each.stop_offset):
@@ -261,14 +275,14 @@ class Assignment:
     # -- where to stop ---------------------------------------------------------------------------------------
 
     def begin_reading(self, reader: object, stop_offsets: StopOffsets | None) -> None:
-        """From now on records go to this reader.
+        """Make a poll or an iterator the current reader, and apply its stop offsets.
 
         Args:
-            reader: a weak reference to an iteration; None: a poll.
-            stop_offsets: where it stops; None: nowhere.
+            reader: A weak reference to an iterator, or None for a poll.
+            stop_offsets: The offsets at which the reader stops, or None if it never stops.
         """
         if stop_offsets is not self.stop_offsets:
-            self.stop_offsets = {}  # neither the old ones nor the new, until all partitions have the new
+            self.stop_offsets = {}  # placeholder, so that an interrupted update is redone
             self.without_stop_offset = {}
             self._not_stopped = []
             for name, each in self.partitions.items():
@@ -281,7 +295,7 @@ class Assignment:
         self.reader = reader
 
     def add_stop_offsets(self, offsets: StopOffsets) -> None:
-        """Stop the present reader at these offsets, too."""
+        """Add stop offsets for the current reader."""
         assert self.stop_offsets is not None, "only a reader that stops somewhere gets more stop offsets"
         self.stop_offsets.update(offsets)
         for name, offset in offsets.items():
@@ -293,16 +307,16 @@ class Assignment:
             self.without_stop_offset.pop(name, None)
 
     def all_stopped(self) -> bool:
-        """Whether every partition has reached its stop offset."""
+        """Return whether every partition has reached its stop offset."""
         left = self._not_stopped
         while left and (left[-1].has_stopped or self.partitions.get(left[-1].name) is not left[-1]):
             left.pop()
-        if not left:  # a seek may have brought some back
+        if not left:  # recheck all, because a seek may have moved a partition back
             left += [each for each in self.partitions.values() if not each.has_stopped]
         return not left
 
     async def count_from(self, positions: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-        """How many offsets from these on can be read now. Those below may have been deleted."""
+        """Return the number of readable offsets from each position to the end, excluding deleted records."""
         views = [self.find(name).view for name in positions]
         finder = self._fetcher.offsets
         ends, starts = await asyncio.gather(
@@ -314,7 +328,7 @@ class Assignment:
         }
 
     async def end_offsets(self, places: Sequence[PartitionNames] = ()) -> StopOffsets:
-        """The offset after the last record that can be read now, of these partitions or of all."""
+        """Return the offset after the last readable record of these partitions (default: all)."""
         selected = self.select(places)
         found = await self._fetcher.offsets.find_each([each.view for each in selected], OFFSET_LATEST)
         return {each.name: offset for each, offset in zip(selected, found, strict=True)}

@@ -1,4 +1,4 @@
-"""Records as Arrow columns, for ``poll_arrow``. Importing this module imports pyarrow."""
+"""Decodes records into Arrow columns, for ``poll_arrow``. Importing this module imports pyarrow."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ from raftlog.record.frame import Buffer
 from raftlog.record.types import Record
 
 _FEW_RECORDS: Final = 64
-"""Smaller batches are decoded to records, and several of them become columns together, because columns cost
-time per batch."""
+"""Batches with fewer records are decoded into Record objects and converted to columns together, because
+columnar decoding has a fixed cost per batch.
+"""
 
 
 def decode(batch: Buffer, topic: str, partition: int, *, check: bool) -> list[Record] | pa.RecordBatch:
-    """The records of a batch, as columns unless the batch is small."""
+    """Decode a batch into Arrow columns, or into a list of records if the batch is small."""
     if BatchHeader.parse(batch).record_count < _FEW_RECORDS:
         return decode_batch(batch, topic, partition, check=check)
     return decode_columns(batch, topic, partition, check=check)
 
 
 class Pieces:
-    """The pieces of one table, in order."""
+    """Accumulates record batches and single records, in order, to build one Arrow table."""
 
     __slots__ = ("_columns", "_records")
 
@@ -38,7 +39,7 @@ class Pieces:
         return sum(map(len, self._columns)) + len(self._records)
 
     def hand_out(self, each: AssignedPartition, end: int) -> bool:
-        """Take the decoded records up to index ``end``."""
+        """Append the partition's decoded records up to index ``end``, and advance its cursor."""
         piece: Any = each.decoded[each.cursor : end]
         if isinstance(piece, list):
             self._records += piece
@@ -49,7 +50,7 @@ class Pieces:
         return True
 
     def table(self) -> pa.Table:
-        """The table of all pieces."""
+        """Return everything that was accumulated as one Arrow table."""
         self._put_records()
         return table_of(self._columns)
 

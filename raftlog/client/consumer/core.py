@@ -1,10 +1,10 @@
-"""The consumer's core: it hands out the records that the fetcher has brought.
+"""The consumer's core, which returns the records that the fetcher has buffered.
 
-It does not wait. :meth:`ConsumerCore.take` returns what is there, :meth:`ConsumerCore.when_arrived` tells
-when there may be more, and methods that need to wait return the actions for it (see ``actions``). Decoding
-and deserialising happen in ``take``, on the caller's thread.
+The core never waits. :meth:`ConsumerCore.take` returns whatever is buffered,
+:meth:`ConsumerCore.when_arrived` signals when there may be more, and methods that need to wait yield actions
+instead (see ``actions``). Decoding and deserialisation happen in ``take``, on the caller's thread.
 
-Positions, and what happens to them when a call is interrupted, are explained in ``assignment``.
+``assignment`` explains positions, and what happens to them when a call is interrupted.
 """
 
 from __future__ import annotations
@@ -52,29 +52,31 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftlog.client")
 
 MANY: Final = 1 << 31
-"""More partitions than any topic has."""
+"""A number larger than any topic's partition count."""
 AUTO_COMMIT_S: Final = 5.0
-"""How often ``auto_commit`` commits, as in Kafka's clients."""
+"""The interval between commits with ``auto_commit``. Kafka's clients use the same default."""
 ARROW_RECORDS: Final = 100_000
-"""Rows of a table at most, unless the caller says otherwise."""
+"""The default maximum number of rows that ``poll_arrow`` returns."""
 HandOut: TypeAlias = Callable[[AssignedPartition, int], bool]
-"""Moves a partition's decoded records up to an index to the caller. False: take no more records now."""
+"""A function that passes a partition's decoded records, up to an index, to the caller. It returns False to
+stop taking records.
+"""
 
 
 class ConsumerCore:
-    """One consumer.
+    """The state and logic of one consumer, shared by the blocking and the asyncio interface.
 
     Args:
-        cluster: the client on whose event loop all coroutines run.
-        config: the consumer's settings.
-        topics: read all partitions of these, or the group's share of them. Empty if ``config.assign`` names
+        cluster: The client on whose event loop all coroutines run.
+        config: The consumer's settings.
+        topics: The topics to read, in full or shared with a group. Empty if ``config.assign`` lists
             partitions.
-        loop: the cluster's.
-        call_soon: the loop's ``call_soon``, or ``call_soon_threadsafe`` if another thread uses the consumer.
-        clock: what timeouts are measured with; called where the consumer is used.
+        loop: The cluster client's event loop.
+        call_soon: The loop's ``call_soon``, or ``call_soon_threadsafe`` if another thread uses the consumer.
+        clock: The clock for timeouts. It is called in the user's thread or task.
 
     Raises:
-        ConfigError: neither topics nor partitions are given, or both.
+        ConfigError: Neither topics nor partitions are given, or both are.
     """
 
     def __init__(
@@ -97,17 +99,19 @@ class ConsumerCore:
         self._deserializer = config.value_deserializer
         self.deserializes = self._deserializer is not None
         self.poll_stop_offsets: StopOffsets | None = None
-        """Where polls stop; None: nowhere."""
+        """The offsets at which polls stop, or None if they never stop."""
         self.may_need_update = config.group is not None
-        """Whether :attr:`needs_update` has to be asked before records are taken."""
+        """Whether :attr:`needs_update` has to be checked before records are taken."""
         self._whole_topics: dict[str, TopicView] = {}
-        """Topics of which all partitions are read, also those that are added later."""
+        """The topics whose partitions are all read, including partitions that are added later."""
         self._read_of: dict[str, int] = {}
-        """Topic -> how many of its partitions are read."""
+        """The number of partitions being read in each topic."""
         self._deleted_topics: dict[str, None] = {}
-        """Topics that were deleted, until it is known whether there are new ones of the same names."""
+        """Topics that were found to be deleted, and have not yet been found recreated under the same name."""
         self.arrivals = 0
-        """Grows whenever there may be something new. Read it before :meth:`take`."""
+        """A counter that increases whenever there may be new records or events. Read it before calling
+        :meth:`take`.
+        """
         self._waiting = Waiters()
         member = committed = commit = None
         if config.group is not None:
@@ -117,9 +121,9 @@ class ConsumerCore:
         self._fetcher = Fetcher(cluster, loop, config, self._arrived, call_soon, committed, commit)
         self.assignment = Assignment(config, self._fetcher, self._raise_or_reset)
         self.rebalance: RebalanceHandler | None = None
-        """The consumer's part in its group, if it has one."""
+        """Handles rebalances and commits. It is None if the consumer has no group."""
         self._commit_at = 0.0
-        """When to commit next with ``auto_commit``."""
+        """The time of the next commit with ``auto_commit``."""
         if member is not None:
             self.rebalance = RebalanceHandler(cluster, config, member, self.assignment)
 
@@ -155,17 +159,17 @@ class ConsumerCore:
 
     @property
     def in_group(self) -> RebalanceHandler:
-        """The consumer's part in its group.
+        """The handler for the consumer's rebalances and commits.
 
         Raises:
-            ConfigError: it has none.
+            ConfigError: The consumer has no group.
         """
         if self.rebalance is None:
             raise ConfigError("offsets are committed by groups: this consumer has none, give it group=")
         return self.rebalance
 
     async def close(self) -> None:
-        """Stop fetching, wake whoever waits for records, and leave the group."""
+        """Stop fetching, wake any caller that is waiting for records, and leave the group."""
         self.assignment.closed = True
         self.assignment.reader = None
         self._cluster.leaders_changed.pop(self._notice_added, None)
@@ -179,11 +183,11 @@ class ConsumerCore:
         self._waiting.wake()
 
     def _group_changed(self) -> None:
-        self.assignment.reader = None  # an iteration has to look at the group before the next record
+        self.assignment.reader = None  # make the iterator check the group before the next record
         self._arrived()
 
     def _notice_added(self, changed: Sequence[PartitionView]) -> None:
-        """Have the user's thread read partitions that were added to the topics."""
+        """Signal the user's thread if partitions were added to a topic that the consumer reads in full."""
         if any(view.index >= self._read_of.get(view.topic, MANY) for view in changed):
             self.may_need_update = True
             self._group_changed()
@@ -191,8 +195,9 @@ class ConsumerCore:
     async def find_time(
         self, when: int | datetime, places: Sequence[PartitionNames]
     ) -> list[tuple[AssignedPartition, int]]:
-        """The offset of the first record of that time or later, in each partition; its end if there is
-        none."""
+        """Return the offset of the first record at or after a time in each partition, or the end if there is
+        none.
+        """
         timestamp_ms = to_ms(when)
         selected = self.assignment.select(places)
         found = await self._fetcher.offsets.since_each([each.view for each in selected], timestamp_ms)
@@ -201,24 +206,25 @@ class ConsumerCore:
     # -- taking records --------------------------------------------------------------------------------------
 
     def take(self, records_max: int) -> list[Record]:
-        """Take up to ``records_max`` records that are there, and move the positions behind them. They count
-        as handed out when the caller sets ``assignment.undo`` to None.
+        """Take up to ``records_max`` buffered records, and advance the positions past them.
+
+        The records count as delivered once the caller sets ``assignment.undo`` to None.
 
         Raises:
             DeserializationError, CorruptFrame, CorruptBatch, OffsetOutOfRange, LogTruncated, UnknownTopic:
-                everything before the error was handed out; the position stays.
-            Closed: the consumer is closed.
+            All records before the error have been returned, and the position is unchanged.
+            Closed: The consumer is closed.
         """
         taken: list[Record] = []
         self._gather(records_max, decode_batch, partial(self._hand_out, taken))
         return taken
 
     def take_columns(self, records_max: int) -> Pieces:
-        """As :meth:`take`, for Arrow columns.
+        """Take buffered records like :meth:`take`, but as Arrow columns.
 
         Raises:
             ConfigError: pyarrow is not installed, or the consumer has a deserializer.
-            And as :meth:`take`.
+            Any error that :meth:`take` raises.
         """
         columns = importlib.import_module("raftlog.client.consumer.columns")  # loads pyarrow
         if self._deserializer is not None:
@@ -235,7 +241,7 @@ class ConsumerCore:
         held.take_news()
         left = records_max
         for _ in range(len(held.turns)):
-            if held.closed:  # by a signal handler
+            if held.closed:  # a signal handler may have closed the consumer
                 raise Closed("the consumer is closed")
             each = held.next_turn()
             if each is None:
@@ -249,8 +255,11 @@ class ConsumerCore:
                 return
 
     def _hand_out(self, taken: list[Record], each: AssignedPartition, end: int) -> bool:
-        """Move decoded records up to ``end`` into ``taken``. If one does not deserialise, those before it are
-        handed out first, and the next call raises the error."""
+        """Move the decoded records up to index ``end`` into ``taken``.
+
+        If a record fails to deserialise, the records before it are returned first, and the next call raises
+        the error.
+        """
         if self._deserializer is None:
             taken += each.decoded[each.cursor : end]
             each.cursor = end
@@ -269,22 +278,23 @@ class ConsumerCore:
         return True
 
     def deserialized(self, record: Record) -> Record:
-        """The record with the value that the user's deserializer returns for it."""
+        """Return the record with its value passed through the user's deserializer."""
         return record if self._deserializer is None else deserialized(record, self._deserializer)
 
     def _raise_or_reset(self, each: AssignedPartition, error: Exception) -> None:
-        """Raise the error that comes after the last record handed out, unless the settings say where to
-        continue."""
+        """Raise a partition's pending error, unless ``auto_offset_reset`` or a topic deletion decides how to
+        continue.
+        """
         reset = RESETS[self.config.auto_offset_reset]
         if isinstance(error, UnknownTopic):  # the topic was deleted
             if self.rebalance is None:
                 self._deleted_topics[each.view.topic] = None
                 self.may_need_update = True
-            return  # a group takes the partition away
+            return  # in a group, the coordinator revokes the partition
         if isinstance(error, OffsetOutOfRange) and reset is not None:
             begins = (
                 each.position == 0
-            )  # nothing was read yet: a group begins so in partitions that were added
+            )  # nothing was read yet: groups start newly added partitions at offset 0
             where = "earliest" if begins else self.config.auto_offset_reset
             log.warning("%s: %s; going on at the %s record", each.view, error, where)
             self.assignment.jump(each, None, RESETS[where])
@@ -302,14 +312,15 @@ class ConsumerCore:
     # -- record by record ------------------------------------------------------------------------------------
 
     def decode_current(self) -> bool:
-        """Decode records of the partition whose turn it is, and make it ``assignment.current``. Hands out
-        none.
+        """Decode records of the next partition in round-robin order, and make it ``assignment.current``.
+
+        No record is returned to the user yet.
 
         Returns:
             False if no partition has a record.
 
         Raises:
-            As :meth:`take`.
+            Any error that :meth:`take` raises.
         """
         held = self.assignment
         if held.closed:
@@ -328,7 +339,9 @@ class ConsumerCore:
         return found
 
     def release_current(self) -> None:
-        """Let the iteration take the decoded records of ``assignment.current`` one after another."""
+        """Allow the iterator to return the decoded records of ``assignment.current`` without further
+        checks.
+        """
         each = self.assignment.current
         ready = each.cursor + each.available()
         if self.config.enable_auto_commit and each.first_offset is not None:
@@ -337,8 +350,11 @@ class ConsumerCore:
 
     @property
     def has_committed_ahead(self) -> bool:
-        """Whether records are left that were committed before they are handed out. No other consumer will
-        read them, so this one hands them out even after another thread has closed it."""
+        """Whether records remain that were auto-committed in advance but not yet returned.
+
+        No other consumer will read these records, so this one returns them even after another thread has
+        closed it.
+        """
         each = self.assignment.current
         return (
             each.first_offset is not None
@@ -349,8 +365,9 @@ class ConsumerCore:
     # -- waiting ---------------------------------------------------------------------------------------------
 
     def when_arrived(self, seen: int, callback: Call) -> Call:
-        """Call ``callback`` once, as soon as ``arrivals`` is greater than ``seen``. Returns what takes it
-        back."""
+        """Call ``callback`` once, as soon as ``arrivals`` exceeds ``seen``. Return a function that
+        unregisters it.
+        """
         self._fetcher.schedule()
         take_back = self._waiting.add(callback)
         if self.arrivals != seen or self._deleted_topics:
@@ -358,13 +375,13 @@ class ConsumerCore:
         return take_back
 
     def about(self) -> str:
-        """What the handles say in their ``repr``."""
+        """Return the topics and the group as text, for the consumer's ``repr``."""
         read = [*self.topics, *(f"{topic}[{index}]" for topic, index in self.config.assign or ())]
         group = "" if self.config.group is None else f" in group {self.config.group!r}"
         return f" of {listed(read)}{group}"
 
     def deadline(self, timeout: float | None) -> Deadline:
-        """A deadline by this consumer's clock."""
+        """Return a deadline on this consumer's clock."""
         return Deadline(timeout, self._clock)
 
     @property
@@ -380,16 +397,16 @@ class ConsumerCore:
 
     @property
     def lacks_topic(self) -> bool:
-        """Whether a topic was deleted, and perhaps created again."""
+        """Whether one of the consumer's topics was deleted (and possibly recreated)."""
         return bool(self._deleted_topics)
 
     def update_assignment(self) -> Actions[None]:
-        """Take over and give up partitions as the group asks. Without a group, read topics that were deleted
-        and created again, and partitions that were added.
+        """Apply the group's assignment changes. Without a group, pick up recreated topics and added
+        partitions.
 
         Raises:
-            UnknownTopic, UnknownPartition: a topic was deleted for good.
-            RaftlogError: the group refuses this member for good.
+            UnknownTopic, UnknownPartition: A topic was deleted and not recreated.
+            RaftlogError: The group has permanently rejected this member.
         """
         if self.rebalance is not None:
             if self.rebalance.is_due:
@@ -399,19 +416,24 @@ class ConsumerCore:
             yield from self._find_created_again()
         self.read_added()
         held = self.assignment
-        if held.without_stop_offset:  # of new partitions, or of earlier ones whose lookup failed
+        if held.without_stop_offset:  # new partitions, or earlier ones whose lookup failed
             held.add_stop_offsets((yield held.end_offsets(list(held.without_stop_offset))))
 
     def commit_processed(self) -> Actions[None]:
-        """With ``auto_commit``, begin every few seconds to commit what was handed out before. Called when the
-        user asks for more."""
+        """With ``auto_commit``, start a background commit of the returned records every few seconds.
+
+        This is called when the user requests more records, which implies that the earlier ones were
+        processed.
+        """
         if self.rebalance is not None and self.rebalance.auto_commits and self._clock() >= self._commit_at:
             self._commit_at = self._clock() + AUTO_COMMIT_S
             yield from self.rebalance.commit_processed()
 
     def read_added(self) -> None:
-        """Read the partitions that were added to the topics, from their beginning: nobody could begin there
-        before."""
+        """Start reading partitions that were added to the topics.
+
+        They are read from their beginning, because all of their records are newer than the consumer.
+        """
         held = self.assignment
         for name, topic in self._whole_topics.items():
             added = topic.partitions[self._read_of[name] :]
@@ -421,7 +443,7 @@ class ConsumerCore:
                 self._read_of[name] += len(added)
 
     async def look_for_added(self) -> None:
-        """Ask a broker whether the topics have more partitions now."""
+        """Refresh the topics' metadata, to discover added partitions."""
         if self._whole_topics:
             await self._cluster.metadata(list(self._whole_topics), timeout=LOOKUP_TIMEOUT_S)
 
@@ -447,11 +469,11 @@ class ConsumerCore:
             self._deleted_topics.pop(topic, None)
 
     def join(self) -> Actions[None]:
-        """Wait until the group has given this consumer its first share, which may be nothing.
+        """Wait for the consumer's initial assignment from the group, which may be empty.
 
         Raises:
-            RequestTimeout: it has not within ``LOOKUP_TIMEOUT_S`` seconds.
-            Closed: the consumer is closed.
+            RequestTimeout: The assignment did not arrive within ``LOOKUP_TIMEOUT_S`` seconds.
+            Closed: The consumer is closed.
         """
         rebalance = self.rebalance
         if rebalance is None or rebalance.has_joined or rebalance.in_progress:
@@ -470,8 +492,10 @@ class ConsumerCore:
             yield Wait(partial(self.when_arrived, seen), deadline.left())
 
     def wait_for_assignment(self) -> Actions[None]:
-        """Wait until it is known what the first share will be, for as long as a lookup may take. Changes
-        nothing: any thread may wait."""
+        """Wait up to ``LOOKUP_TIMEOUT_S`` until the initial assignment is known.
+
+        This method changes no state, so any thread may call it.
+        """
         rebalance = self.rebalance
         deadline = self.deadline(LOOKUP_TIMEOUT_S)
         while rebalance is not None and not self.assignment.closed and not deadline.over():
@@ -481,17 +505,17 @@ class ConsumerCore:
             yield Wait(partial(self.when_arrived, seen), deadline.left())
 
     def assigned(self) -> list[TopicPartition]:
-        """The partitions that are read, or are about to be, in order."""
+        """Return the sorted partitions that the consumer reads, or is about to read."""
         return self.assignment.names() if self.rebalance is None else self.rebalance.assigned()
 
     # -- positions -------------------------------------------------------------------------------------------
 
     def position(self, place: PartitionName) -> Actions[int]:
-        """The offset of the next record to be handed out.
+        """Return the offset of the next record that the user will receive from a partition.
 
         Raises:
-            RequestTimeout: it has to be looked up, and the partition's leader does not answer.
-            And as :meth:`take`.
+            RequestTimeout: The position has to be looked up, and the partition's leader does not respond.
+            Any error that :meth:`take` raises.
         """
         held = self.assignment
         deadline = self.deadline(LOOKUP_TIMEOUT_S)
@@ -516,7 +540,7 @@ class ConsumerCore:
             yield Wait(partial(self.when_arrived, seen), deadline.left())
 
     def lag(self) -> Actions[dict[TopicPartition, int]]:
-        """How many records each partition holds from the position on."""
+        """Return the number of records between the position and the end of each partition."""
         positions = {}
         for name in self.assignment.names():
             positions[name] = yield from self.position(name)
@@ -524,42 +548,41 @@ class ConsumerCore:
         return found
 
     def seek(self, place: PartitionName, offset: int) -> None:
-        """Continue at an offset. Whether it exists shows when it is fetched."""
+        """Continue reading at an offset. A nonexistent offset is detected only by the next fetch."""
         if not is_offset(offset):
             raise ConfigError(f"an offset to seek to is an integer from 0 to 2^63 - 1, not {offset!r}")
         self.assignment.jump(self.assignment.find(place), offset)
 
     def seek_to_beginning(self, places: Sequence[PartitionNames]) -> None:
-        """Continue at the first record, which is looked up when it is needed."""
+        """Continue reading at the first record, whose offset is looked up lazily."""
         for each in self.assignment.select(places):
             self.assignment.jump(each, None, OFFSET_EARLIEST)
 
     def seek_to_end(self, places: Sequence[PartitionNames]) -> None:
-        """Continue behind the last record, which is looked up when it is needed."""
+        """Continue reading after the last record, whose offset is looked up lazily."""
         for each in self.assignment.select(places):
             self.assignment.jump(each, None, OFFSET_LATEST)
 
     def seek_to_time(self, when: int | datetime, places: Sequence[PartitionNames]) -> Actions[None]:
-        """Continue at the first record of that time or later."""
+        """Continue reading at the first record at or after a time."""
         for each, offset in (yield self.find_time(when, places)):
             self.assignment.jump(each, offset)
 
     def pause(self, places: Sequence[PartitionNames]) -> None:
-        """Hand out no records of these partitions until they are resumed."""
+        """Stop returning records from these partitions until they are resumed."""
         for each in self.assignment.select(places):
             each.paused = True
             each.ready = 0
 
     def resume(self, places: Sequence[PartitionNames]) -> None:
-        """Hand out records of these partitions again."""
+        """Resume returning records from these partitions."""
         for each in self.assignment.select(places):
             self.assignment.resume(each)
         self._fetcher.wake()
         self._call_soon(self._arrived)
 
     def all_stopped(self) -> bool:
-        """Whether every partition has reached its stop offset, and the group has no other partitions for this
-        consumer."""
+        """Return whether every partition has reached its stop offset, and no assignment change is pending."""
         if self.rebalance is not None and (
             not self.rebalance.member.has_full_share or self.rebalance.member.has_change
         ):

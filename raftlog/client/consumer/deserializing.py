@@ -10,16 +10,16 @@ from raftlog.record.types import Record
 
 
 def deserialized(record: Record, deserializer: Callable[[bytes], Any]) -> Record:
-    """The record with its deserialised value. A tombstone stays as it is.
+    """Return the record with its value deserialised. A tombstone is returned unchanged.
 
     Raises:
-        DeserializationError: the deserializer has raised.
+        DeserializationError: The deserializer raised an exception.
     """
     if record.value is None:
         return record
     try:
         value = deserializer(record.value)
-    except Exception as error:  # user code: whatever it raises is about this one record
+    except Exception as error:  # user code: any exception concerns only this record
         raise DeserializationError(
             f"cannot deserialise {record.topic}[{record.partition}] at offset {record.offset}: {error!r}",
             topic=record.topic,

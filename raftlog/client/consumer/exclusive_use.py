@@ -1,7 +1,8 @@
-"""One thread, or one task, uses a consumer at a time.
+"""Ensures that only one thread or task uses a consumer at a time.
 
-The user is noted with plain assignments, and removed in a ``finally`` that calls nothing. So a signal handler
-that raises, at whatever point, never leaves a user behind who has gone (see ``assignment`` on interrupts).
+The current owner is recorded with plain assignments, and cleared in a ``finally`` block that makes no
+function calls. An exception from a signal handler can therefore never leave a stale owner behind (see
+``assignment`` on interrupts).
 """
 
 from __future__ import annotations
@@ -15,21 +16,23 @@ from raftlog.errors import ConcurrentUse
 
 
 class UsedBy(Protocol):
-    """An iteration, which uses the consumer also between two records."""
+    """An iterator, which keeps ownership of the consumer between records."""
 
     user: Any
 
 
 class ExclusiveUse:
-    """Refuses a second user while the first is in a call::
+    """Rejects calls from a second thread or task while the first is inside a call.
 
-    was_inside = use.user == me
-    try:
-        use.enter(me)
-        ...
-    finally:  # nothing is called here
-        if not was_inside and use.user == me:
-            use.user = None
+    Example::
+
+        was_inside = use.user == me
+        try:
+            use.enter(me)
+            ...
+        finally:  # no function calls here
+            if not was_inside and use.user == me:
+                use.user = None
     """
 
     __slots__ = ("_lock", "iteration", "user")
@@ -37,17 +40,17 @@ class ExclusiveUse:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self.user: Any = None
-        """The user in a call: a thread's ident, or a task. None: nobody."""
+        """The thread id or task that is currently inside a call, or None if there is none."""
         self.iteration: weakref.ref[Any] | None = None
-        """The newest iteration that is not over."""
+        """A weak reference to the most recent iterator, unless it has finished."""
 
     def enter(self, me: object) -> None:
-        """Begin a call.
+        """Claim the consumer for a thread or task at the start of a call.
 
         Raises:
-            ConcurrentUse: another user is in a call.
+            ConcurrentUse: Another thread or task is inside a call.
         """
-        with self._lock:  # nothing is called here: no signal handler runs while it is held
+        with self._lock:  # no function calls inside, so no signal handler runs while it is held
             if self.user is None:
                 self.user = me
                 return
@@ -55,19 +58,20 @@ class ExclusiveUse:
             raise ConcurrentUse("a consumer belongs to one user at a time: give each thread or task its own")
 
     def present_iteration(self) -> UsedBy | None:
-        """The newest iteration, unless it was dropped."""
+        """Return the most recent iterator, or None if it has finished or was garbage-collected."""
         return None if self.iteration is None else self.iteration()
 
 
 def restore_after_interrupt(assignment: Assignment, *, was_inside: bool, while_taking: bool = False) -> None:
-    """Before a call: take back the records of the call before, if that was interrupted.
+    """Rewind the records that the previous call took, if it was interrupted. Call this at the start of each
+    call.
 
     Args:
-        was_inside: a callback or a signal handler makes this call, during another one.
-        while_taking: a signal handler may make this call while the other one takes records.
+        was_inside: Whether this call is nested in another, because a callback or a signal handler makes it.
+        while_taking: Whether a signal handler may make this call while the outer call is taking records.
 
     Raises:
-        ConcurrentUse: it may not.
+        ConcurrentUse: The outer call is taking records, and ``while_taking`` is False.
     """
     if assignment.undo is None:
         return

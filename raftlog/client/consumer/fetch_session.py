@@ -1,11 +1,11 @@
-"""What one consumer has asked of one broker.
+"""An incremental fetch session, which tracks what one consumer has requested from one broker.
 
-The broker remembers each partition until it has returned something of it. So a request names only partitions
-that were not asked for before, and an answer only those with news. Each time a partition is asked for it gets
-a new number. An answer that crosses a seek names the old number, and is ignored.
+The broker remembers each requested partition until it has returned data for it. A request therefore lists
+only partitions that are not already pending, and a response lists only those with new data. Each request for
+a partition gets a new number. A response that races with a seek carries the old number, and is ignored.
 
-A broker of a release without sessions answers every partition of a request. Then each of them is asked for
-again, and that is all the difference.
+A broker from a release without sessions responds for every partition in the request. The only difference is
+that each partition is then requested again.
 """
 
 from __future__ import annotations
@@ -23,25 +23,27 @@ from raftlog.net.rpc import FetchedPartition, FetchPartition, FetchRequest, Fetc
 
 @dataclass(eq=False, slots=True)
 class Asked:
-    """A partition that is asked for."""
+    """A pending fetch of one partition within a fetch session."""
 
     session: FetchSession
     number: int
     partition: AssignedPartition
     buffer: FetchBuffer
-    """The partition's buffer at that time. A seek gives it another one."""
+    """The partition's buffer at the time of the request. A seek replaces the partition's buffer, which makes
+    this fetch stale.
+    """
 
 
 @dataclass(eq=False, slots=True)
 class FetchInFlight:
-    """A fetch request that is not answered yet."""
+    """A fetch request that is still waiting for its response."""
 
     session: FetchSession
     first: int
-    """The number of the first partition that it names."""
+    """The session's number for the first partition in the request."""
     asked_at: float
     ends_at: float
-    """The connection is closed if there is no answer by then."""
+    """The deadline for the response. The connection is closed if it passes."""
     timer: asyncio.TimerHandle | None = None
 
 
@@ -49,10 +51,10 @@ class FetchSession:
     """One consumer's fetch session with one broker.
 
     Args:
-        connection: to the broker.
-        number: of the session, unique on the connection.
-        config: the consumer's settings.
-        isolation: what it reads.
+        connection: The connection to the broker.
+        number: The session's id, which is unique on the connection.
+        config: The consumer's settings.
+        isolation: The isolation level, READ_COMMITTED or READ_UNCOMMITTED.
     """
 
     __slots__ = (
@@ -72,30 +74,33 @@ class FetchSession:
     ) -> None:
         self.connection = connection
         self.asked: dict[int, Asked] = {}
-        """By number; those that are not answered yet."""
+        """The pending partition fetches, by their number."""
         self.in_flight = 0
-        """Requests that are not answered yet."""
+        """The number of requests that are waiting for a response."""
         self._number = number
         self._config = config
         self._isolation = isolation
         self._next = 0
         self._rows: list[FetchPartition] = []
-        """Partitions for the next request to name."""
+        """The partitions to include in the next request."""
         self._forgotten: list[int] = []
 
     @property
     def broker_id(self) -> int:
-        """The broker's."""
+        """The id of the session's broker."""
         return self.connection.peer.broker_id
 
     @property
     def needs_request(self) -> bool:
-        """Whether a request has to be sent: it names partitions, or none waits at the broker for news. The
-        broker is also told to forget the last partition."""
+        """Whether a request has to be sent.
+
+        This is the case if there are new partitions to request. It is also the case if no long poll is
+        waiting at the broker while partitions are pending or have to be removed from the session.
+        """
         return bool(self._rows) or (not self.in_flight and bool(self.asked or self._forgotten))
 
     def ask(self, partition: AssignedPartition, buffer: FetchBuffer) -> Asked:
-        """Ask for a partition with the next request."""
+        """Add a partition to the next request."""
         view = partition.view
         self._rows.append(
             FetchPartition(
@@ -111,12 +116,14 @@ class FetchSession:
         return asked
 
     def forget(self, asked: Asked) -> None:
-        """Ignore the answer about a partition. The next request says so to the broker."""
+        """Cancel a pending partition fetch. Its response is ignored, and the next request tells the
+        broker.
+        """
         if self.asked.pop(asked.number, None) is not None:
             self._forgotten.append(asked.number)
 
     def send(self, now: float) -> tuple[FetchInFlight, asyncio.Future[tuple[FetchResponse, memoryview]]]:
-        """Send a request that waits for news of all partitions that are asked for."""
+        """Send a long poll that waits for new data in any pending partition."""
         config = self._config
         rows, self._rows = self._rows, []
         forgotten, self._forgotten = self._forgotten, []
@@ -137,7 +144,7 @@ class FetchSession:
     def answered(
         self, flight: FetchInFlight, response: FetchResponse, payload: memoryview
     ) -> Iterator[tuple[Asked, FetchedPartition, memoryview]]:
-        """The partitions that an answer is about, each with its frames. They are not asked for any more."""
+        """Yield each pending fetch that the response completes, with its result and its data."""
         rows = response.partitions
         numbers = (
             range(flight.first, flight.first + len(rows)) if response.numbers is None else response.numbers
@@ -150,7 +157,7 @@ class FetchSession:
             at += row.length
 
     def end(self) -> None:
-        """Tell the broker to forget everything."""
+        """End the session, and tell the broker to discard its state."""
         self.asked.clear()
         if not self.connection.closed:
             request = FetchRequest(0, 0, [], self._isolation, self._number, 0, None)

@@ -1,12 +1,13 @@
-"""Fetches ahead: long polls to the leaders of all partitions that have room in their buffers.
+"""Prefetches records, with long polls to the leaders of all partitions that have room in their buffers.
 
-The leader remembers what it was asked for (``fetch_session``). A partition that becomes due while a request
-is waiting there, for example after a seek, is asked for at once. Whatever changes a partition marks it, and
-only marked ones are looked at, so quiet ones cost nothing. Everything here runs on the event loop, in
-callbacks.
+The leader remembers which partitions were requested (see ``fetch_session``). A partition that needs fetching
+while a long poll is already waiting, for example after a seek, is requested immediately. Every change to a
+partition marks it, and only marked partitions are examined, so idle ones cost nothing. Everything here runs
+on the event loop, in callbacks.
 
-If an answer is late, the client asks who leads the partitions now. What a new leader has taken over is
-fetched from it, and the old leader's answer is ignored. The producer does the same (``producer.sender``).
+If a response is overdue, the client refreshes the partitions' leaders. Partitions with a new leader are
+fetched from that leader, and the old leader's response is ignored. The producer does the same
+(``producer.sender``).
 """
 
 from __future__ import annotations
@@ -52,26 +53,26 @@ from raftlog.net.rpc import (
 )
 
 DENIED_S: Final = 1.0
-"""How long a partition is left alone that the user may not read."""
+"""The backoff before fetching a partition again after read permission was denied."""
 _FETCHED = asyncio.Future[tuple[FetchResponse, memoryview]]
 _Lookups = list[tuple[AssignedPartition, FetchBuffer]]
 CommittedOffsets = Callable[[Sequence[PartitionView]], Awaitable[dict[PartitionView, GroupOffset]]]
-"""Returns the offsets that the consumer's group has committed. Partitions without any are missing."""
+"""A function that returns the group's committed offsets, omitting partitions that have none."""
 Commit = Callable[[list[GroupOffset]], Awaitable[None]]
-"""Commits offsets for the consumer's group."""
+"""A function that commits offsets for the consumer's group."""
 
 
 class Fetcher:
     """Keeps the buffers of the assigned partitions filled.
 
     Args:
-        cluster: the client on whose event loop this runs.
-        loop: that loop.
-        config: the consumer's settings.
-        arrived: called when there is something new for the consumer: records, an error, or a position.
-        call_soon: the loop's ``call_soon``, or ``call_soon_threadsafe`` if another thread uses the consumer.
-        committed: looks up COMMITTED; None: the consumer has no group.
-        commit: commits what GROUP_BEGINS has found.
+        cluster: The client on whose event loop the fetcher runs.
+        loop: The client's event loop.
+        config: The consumer's settings.
+        arrived: Called when there is something new for the consumer: records, an error, or a position.
+        call_soon: The loop's ``call_soon``, or ``call_soon_threadsafe`` if another thread uses the consumer.
+        committed: Looks up the group's committed offsets. It is None if the consumer has no group.
+        commit: Commits the starting offsets that a GROUP_BEGINS lookup has found.
     """
 
     def __init__(
@@ -94,30 +95,35 @@ class Fetcher:
         self._isolation = ISOLATIONS[config.isolation]
         self.offsets = OffsetFinder(cluster, self._isolation)
         self.partitions_at_start: dict[str, int] = {}
-        """Topic -> number of partitions when the consumer was started. A group reads newer ones from their
-        beginning."""
+        """The number of partitions of each topic when the consumer started. A group reads partitions that
+        were added later from their beginning.
+        """
         self.changed: dict[AssignedPartition, None] = {}
-        """Partitions to look at. Any thread may add some, and only the loop removes them."""
+        """The partitions that the fetcher has to re-examine. Any thread may add to them, but only the loop
+        removes them.
+        """
         self.news: dict[AssignedPartition, None] = {}
-        """Partitions with something new for the consumer, which removes them."""
+        """The partitions with new records, an error or a position for the consumer. The consumer removes
+        them.
+        """
         self._assigned: dict[AssignedPartition, None] = {}
-        """As :meth:`assign` was told."""
+        """The partitions that were most recently passed to :meth:`assign`, possibly by another thread."""
         self._partitions: dict[AssignedPartition, None] = {}
-        """The same, once the loop has taken note."""
+        """The assigned partitions as the event loop last saw them."""
         self._by_view: dict[PartitionView, AssignedPartition] = {}
         self._asked: dict[AssignedPartition, Asked] = {}
         self._sessions: dict[RpcConnection, FetchSession] = {}
         self._sizes: dict[AssignedPartition, int] = {}
-        """Bytes that are buffered, of partitions that have some."""
+        """The number of buffered bytes of each partition that has any."""
         self._buffered = 0
-        """Their sum."""
+        """The total number of buffered bytes in all partitions."""
         self._short_of_room: dict[AssignedPartition, None] = {}
-        """Partitions to fetch more of once other buffers have been emptied."""
+        """The partitions that wait for other buffers to drain before more of their data is fetched."""
         self._delayed: list[tuple[float, int, AssignedPartition]] = []
-        """A heap of (when to look at a partition again, number, partition)."""
+        """A heap of partitions in backoff, as (time to retry, tie-breaker, partition)."""
         self._delays = count()
         self._denied: dict[AssignedPartition, float] = {}
-        """Partitions that the user may not read -> when to ask for them again."""
+        """The time at which to retry each partition for which read permission was denied."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._woken = False
@@ -127,19 +133,22 @@ class Fetcher:
         cluster.leaders_changed[self._leave_old_leaders] = None
 
     def assign(self, partitions: Iterable[AssignedPartition]) -> None:
-        """Fetch these partitions from now on, and no others. May be called from any thread."""
+        """Fetch exactly these partitions from now on. Thread-safe."""
         self._assigned = dict.fromkeys(partitions)
         self.wake()
 
     def wake(self) -> None:
-        """Look at the partitions that have changed. May be called from any thread."""
+        """Schedule a check of the partitions that have changed. Thread-safe."""
         if not self._woken:
             self._woken = True
             self.schedule()
 
     def schedule(self) -> None:
-        """As :meth:`wake`, before the consumer waits: an interrupted ``wake`` may have set ``_woken`` and
-        scheduled nothing."""
+        """Schedule a check of the changed partitions, even if one appears to be scheduled already.
+
+        The consumer calls this before it waits, because an interrupted :meth:`wake` may have set ``_woken``
+        without scheduling anything.
+        """
         if not self._stopped:
             self._call_soon(self._fetch_due)
 
@@ -157,7 +166,7 @@ class Fetcher:
     # -- which partitions are due ----------------------------------------------------------------------------
 
     def _fetch_due(self) -> None:
-        """Ask for every partition that is due."""
+        """Send fetch requests for all partitions that need data."""
         self._woken = False
         if self._stopped:
             return
@@ -175,17 +184,17 @@ class Fetcher:
             self._set_timer()
 
     def _take_assigned(self) -> None:
-        """Mark what was added or removed."""
+        """Adopt the latest assignment, and mark the added and removed partitions as changed."""
         before, self._partitions = self._partitions, self._assigned
         self.changed.update(dict.fromkeys(each for each in before if each not in self._partitions))
         self.changed.update(dict.fromkeys(each for each in self._partitions if each not in before))
         self._by_view = {each.view: each for each in self._partitions}
 
     def _due(self, now: float) -> list[AssignedPartition]:
-        """The partitions to ask for, of those that have changed."""
+        """Examine the changed partitions, and return those that should be fetched now."""
         looked_at = dict(self.changed)
         for each in looked_at:
-            self.changed.pop(each, None)  # first: it may change again meanwhile
+            self.changed.pop(each, None)  # remove it first, so that a concurrent change is not lost
             self._measure(each)
         room = self._config.prefetch_bytes - self._buffered
         if room > 0 and self._short_of_room:
@@ -214,7 +223,7 @@ class Fetcher:
                     continue
                 del self._denied[each]
             if buffer.start is None:
-                unknown.append((each, buffer))  # of paused partitions, too: the user may ask for it
+                unknown.append((each, buffer))  # even if paused: the user may call position()
             elif each.paused:
                 continue
             elif buffer.buffered == 0 or (room > 0 and buffer.buffered < share):
@@ -226,14 +235,14 @@ class Fetcher:
         return due
 
     def _measure(self, each: AssignedPartition) -> None:
-        """Note how many bytes are buffered."""
+        """Update the byte counts with the partition's current buffer size."""
         size = each.buffer.buffered if each in self._partitions else 0
         self._buffered += size - self._sizes.pop(each, 0)
         if size:
             self._sizes[each] = size
 
     def _delay(self, each: AssignedPartition, buffer: FetchBuffer, seconds: float) -> None:
-        """Do not ask for a partition for so long."""
+        """Postpone the partition's next fetch by ``seconds``."""
         buffer.pause_until = self._loop.time() + seconds
         heappush(self._delayed, (buffer.pause_until, next(self._delays), each))
 
@@ -268,7 +277,7 @@ class Fetcher:
         return session
 
     def _forget(self, asked: Asked) -> None:
-        """Ignore the answer about a partition."""
+        """Cancel a pending partition fetch, so that its response is ignored."""
         asked.session.forget(asked)
         del self._asked[asked.partition]
 
@@ -281,7 +290,9 @@ class Fetcher:
         flight.timer = self._loop.call_at(min(when, flight.ends_at), self._answer_is_late, flight)
 
     def _answer_is_late(self, flight: FetchInFlight) -> None:
-        """Ask who leads the partitions of a broker that should have answered by now."""
+        """Handle an overdue response: refresh the partitions' leaders, or close the connection after the
+        timeout.
+        """
         now = self._loop.time()
         session = flight.session
         if now >= flight.ends_at:
@@ -296,7 +307,9 @@ class Fetcher:
             self._cluster.refresh_soon(topics)
 
     def _leave_old_leaders(self, views: Iterable[PartitionView]) -> None:
-        """Give up the fetches of partitions that another broker leads now. That one is asked next."""
+        """Cancel the pending fetches of partitions whose leader has changed, so that the new leader is
+        asked.
+        """
         has_left = False
         for view in views:
             each = self._by_view.get(view)
@@ -324,7 +337,7 @@ class Fetcher:
             self._arrived()
         else:
             self.changed[each] = None
-            self.wake()  # the leaders of many partitions may be found at the same time
+            self.wake()  # deferred, because many leaders may be found at the same time
 
     # -- answers ---------------------------------------------------------------------------------------------
 
@@ -351,7 +364,7 @@ class Fetcher:
         self._fetch_due()
 
     def _session_failed(self, session: FetchSession, error: RaftlogError) -> bool:
-        """Begin anew with everything that was asked for; return whether that was anything."""
+        """End a failed session and fail or retry its pending fetches. Return whether there were any."""
         all_asked = list(session.asked.values())
         session.end()
         if self._sessions.get(session.connection) is session:
@@ -380,8 +393,9 @@ class Fetcher:
             buffer.failures = 0
             self.news[each] = None
         elif is_early:
-            # Nothing new, and yet no long poll: the broker does not remember so many partitions, the answer
-            # had no room for more records, or the next entry is no batch.
+            # The broker returned early without new records. Either its session cannot hold this many
+            # partitions, the response had no room left, or the next log entry is not a batch. Back off to
+            # avoid a busy loop.
             self._slow_down(each, buffer)
 
     def _slow_down(self, each: AssignedPartition, buffer: FetchBuffer) -> None:
@@ -402,7 +416,7 @@ class Fetcher:
         self._slow_down(each, asked.buffer)
 
     def _fail(self, each: AssignedPartition, buffer: FetchBuffer, error: Exception) -> None:
-        if isinstance(error, PermissionDenied):  # a program may go on polling all the same
+        if isinstance(error, PermissionDenied):  # back off, because the program may keep polling
             self._denied[each] = self._loop.time() + DENIED_S
         buffer.error = error
         self.news[each] = None
@@ -410,7 +424,7 @@ class Fetcher:
     # -- looking up offsets ----------------------------------------------------------------------------------
 
     def _look_up(self, partitions: _Lookups) -> None:
-        """Look up the offsets where these partitions begin to be read."""
+        """Look up the offsets at which reading starts in these partitions."""
         of_group: _Lookups = []
         others: dict[int, _Lookups] = {}
         for each, buffer in partitions:
@@ -442,8 +456,11 @@ class Fetcher:
         task.add_done_callback(self._tasks.discard)
 
     async def _resolve(self, asked: _Lookups, what: int) -> None:
-        """Look up all partitions at once: a consumer may begin with thousands. None of them waits for another
-        one whose leader does not answer."""
+        """Look up the starting offsets of many partitions together, because a consumer may start with
+        thousands.
+
+        Each result is applied as it arrives, so an unresponsive leader delays only its own partitions.
+        """
         by_view = {each.view: (each, buffer) for each, buffer in asked}
 
         async def begin(found: Found) -> None:
@@ -466,7 +483,7 @@ class Fetcher:
         await self.offsets.find_all(by_view, OFFSET_LATEST if what == GROUP_BEGINS else what, begin)
 
     async def _commit_beginnings(self, asked: _Lookups, found: Found) -> None:
-        """Commit where the group begins to read, so that it begins there whatever happens next."""
+        """Commit the group's starting offsets, so that it resumes from them even if this consumer fails."""
         assert self._commit is not None, "only groups have a beginning"
         offsets = []
         for each, buffer in asked:
@@ -477,7 +494,9 @@ class Fetcher:
             await self._commit(offsets)
 
     async def _resolve_committed(self, asked: _Lookups) -> None:
-        """One request for all partitions, because a member may get hundreds."""
+        """Look up the group's committed offsets in one request, because a member may be assigned hundreds of
+        partitions.
+        """
         assert self._committed is not None, "only groups commit"
         reset = RESETS[self._config.auto_offset_reset]
         try:

@@ -1,23 +1,22 @@
-"""A consumer's membership of a group (KIP-848): heartbeats in the background, and the partitions that change
-hands.
+"""A consumer's membership of a group (KIP-848): background heartbeats and assignment changes.
 
-The answers to heartbeats bring the member's target assignment
-(``raftlog.broker.coordinators.group_coordinator`` has the protocol). The consumer asks for the next change
-whenever it is used, and carries it out (:meth:`Membership.change`). So slow user code costs no membership,
-and a partition changes hands only when the consumer's position is exact::
+Heartbeat responses carry the member's target assignment (``raftlog.broker.coordinators.group_coordinator``
+describes the protocol). Whenever the consumer is used, it requests the next change and applies it
+(:meth:`Membership.change`). Slow user code therefore does not cost the membership, and a partition moves only
+when the consumer's position is exact::
 
             target      the newest assignment
             owned       partitions that the consumer reads, or is about to read
-            lost        partitions that it still reads, and that others may read already: the
-                        member was fenced, or the consumer not used within the rebalance timeout
+            lost        partitions that it still reads, but that others may already own: the member
+                        was fenced, or the consumer was not used within the rebalance timeout
 
     target - owned  -->  "assigned"        owned - target  -->  "revoked"        lost  -->  "lost"
 
-If the user may not read one of the topics any more, the consumer is told, gives it up and goes on with the
-others. It asks for the topic again now and then, in case the permission comes back.
+If the user loses read permission for one of the topics, the consumer raises an error, gives that topic up and
+continues with the others. It periodically subscribes to the topic again, in case the permission is restored.
 
-A fenced member joins again, under a new id, when the consumer has given up what it lost. Until then the group
-does not wait for it. Everything here is changed on the event loop; other threads only read it.
+A fenced member rejoins under a new id once the consumer has given up its lost partitions. The group does not
+wait for it in the meantime. All state here is changed on the event loop, and other threads only read it.
 """
 
 from __future__ import annotations
@@ -58,23 +57,29 @@ from raftlog.record.types import TopicPartition
 log = logging.getLogger("raftlog.client")
 
 HEARTBEAT_TIMEOUT_S: Final = 10.0
-"""After so long without an answer a heartbeat is sent again."""
+"""A heartbeat is resent if there is no response within this time."""
 WAIT_MS: Final = 3_000
-"""How long the coordinator may delay its answer to a heartbeat while nothing changes."""
+"""How long the coordinator may hold a heartbeat before responding, while the assignment is unchanged."""
 UNKNOWN_WAIT_MS: Final = 100
-"""The same, while this client's metadata lacks some of the assigned partitions."""
+"""The shorter time that the coordinator may hold a heartbeat while this client's metadata lacks some assigned
+partitions.
+"""
 REVOKING_INTERVAL_S: Final = 0.4
-"""Seconds between heartbeats while the consumer has partitions to give up. No request is waiting at the
-coordinator then, so it would take the connection for broken after a second without any."""
+"""The heartbeat interval while the consumer has partitions to give up. No long poll is waiting at the
+coordinator then, so it would consider the connection broken after one second of silence.
+"""
 LEAVE_TIMEOUT_S: Final = 3.0
-"""If the coordinator does not answer by then, it removes the member soon after the connection ends."""
+"""The timeout for leaving the group. If it expires, the coordinator removes the member soon after the
+connection closes.
+"""
 DENIED_S: Final = 1.0
-"""How long a member waits with its next commit after the user had no permission for one."""
+"""The backoff before the next commit after a commit was denied for lack of permission."""
 REFUSED_S: Final = 3.0
-"""How long a member waits before it asks again for what it has no permission for."""
+"""The backoff before a heartbeat retries a group or topic for which permission was denied."""
 OVERDUE_AFTER: Final = 0.8
-"""After this part of the rebalance timeout, partitions are given up even though the consumer was not used.
-After the whole of it the coordinator would remove the member."""
+"""The fraction of the rebalance timeout after which revoked partitions are released even if the consumer has
+not been used. At the full timeout, the coordinator would remove the member.
+"""
 
 _PartitionKey = tuple[bytes, int]
 
@@ -89,13 +94,16 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class MemberIdentity:
-    """Who a consumer was in its group when its positions were read. A transaction sends it with the
-    positions, which are refused if other members have had the partitions since."""
+    """A consumer's identity in its group at the moment when its positions were read.
+
+    A transaction sends this with the positions, which are rejected if another member has since owned the
+    partitions.
+    """
 
     membership: Membership
     member_id: str
     order: int
-    """Number of the commit; see ``OffsetCommitRequest.order``."""
+    """The commit's sequence number. See ``OffsetCommitRequest.order``."""
 
     @property
     def group(self) -> str:
@@ -104,11 +112,15 @@ class MemberIdentity:
 
     @property
     def member_epoch(self) -> int:
-        """The member's epoch in the newest answer. It may grow at any time; :meth:`call` allows for that."""
+        """The member's epoch in the latest heartbeat response. It may increase at any time, which
+        :meth:`call` handles.
+        """
         return self.membership.epoch
 
     async def call(self, make: CommitRequest, *, timeout: float) -> None:
-        """As :meth:`Membership.call`. Also raises StaleMember if the member was fenced since."""
+        """Send a commit request like :meth:`Membership.call`, but raise StaleMember if the member has since
+        been fenced.
+        """
         await self.membership.call(make, self.order, timeout=timeout, member_id=self.member_id)
 
 
@@ -116,12 +128,12 @@ class Membership:
     """One member of one group.
 
     Args:
-        cluster: the client on whose event loop this runs.
-        config: the consumer's settings, with the group's name.
-        topics: what the consumer reads.
-        loop: the cluster's.
-        arrived: called when there may be something new for the consumer.
-        call_soon: the loop's ``call_soon``, or ``call_soon_threadsafe`` if another thread uses the consumer.
+        cluster: The client on whose event loop the member runs.
+        config: The consumer's settings, including the group's name.
+        topics: The topics to which the consumer subscribes.
+        loop: The client's event loop.
+        arrived: Called when there may be something new for the consumer.
+        call_soon: The loop's ``call_soon``, or ``call_soon_threadsafe`` if another thread uses the consumer.
     """
 
     def __init__(
@@ -136,10 +148,11 @@ class Membership:
         assert config.group is not None
         self.group = config.group
         self.has_change = False
-        """:meth:`change` has something for the consumer to do."""
+        """True if :meth:`change` has an assignment change or an error for the consumer."""
         self.has_full_share = False
-        """The target assignment is complete, which may be empty. Until then other members may have to give up
-        some of it."""
+        """True once the target assignment is complete (it may be empty). Until then, other members may still
+        have to give up some of its partitions.
+        """
         self._cluster = cluster
         self._config = config
         self._topics = tuple(sorted(set(topics)))
@@ -151,33 +164,36 @@ class Membership:
         self._epoch = JOIN_EPOCH
         self._revision = 0
         self._acknowledged = 0
-        """The newest revision of the assignment for which the consumer has given up everything."""
+        """The newest assignment revision whose revoked partitions the consumer has all given up."""
         self._keys: frozenset[_PartitionKey] = frozenset()
-        """The newest assignment as the coordinator names it."""
+        """The newest assignment, as the (topic id, index) pairs that the coordinator sent."""
         self._resolved: tuple[frozenset[_PartitionKey], list[TopicView | None], frozenset[PartitionView]] = (
             self._keys,
             [],
             frozenset(),
         )
-        """(that, the topics' metadata, the partitions that were found in them)."""
+        """The cached result of :meth:`_resolve`: the assignment's keys, the topic metadata used, and the
+        partitions found.
+        """
         self._target: frozenset[PartitionView] = frozenset()
         self._owned: frozenset[PartitionView] = frozenset()
         self._lost: frozenset[PartitionView] = frozenset()
         self._given_up: dict[_PartitionKey, int] = {}
-        """Partition -> number, in the order of commits, of when this member last gave it up to others."""
+        """The commit sequence number at which this member last gave up each partition."""
         self._released: deque[frozenset[PartitionView]] = deque()
-        """Partitions that the consumer has given up, until the loop takes note."""
+        """The partitions that the consumer has given up, queued until the event loop processes them."""
         self._is_fenced = False
-        """Not a member any more. It joins again when the consumer has given up what it lost."""
+        """True while the member is fenced. It rejoins once the consumer has given up its lost partitions."""
         self._error: RaftlogError | None = None
-        """What the consumer has to be told."""
+        """The error to raise to the consumer at its next call."""
         self._refused: dict[str, float] = {}
-        """Topics that the user may not read -> when to ask for them again."""
+        """The time at which to retry each topic for which read permission was denied."""
         self._denial: PermissionDenied | None = None
-        """Why the last heartbeat was refused."""
+        """The permission error with which the last heartbeat was rejected, if any."""
         self._no_commit_before = 0.0
-        """When to commit again after the user had no permission for it. A program may go on polling all the
-        same."""
+        """The earliest time for the next commit after one was denied. This backoff is needed because the
+        program may keep polling.
+        """
         self._overdue_at: float | None = None
         self._wakeup = asyncio.Event()
         self._answered: list[asyncio.Future[None]] = []
@@ -187,10 +203,10 @@ class Membership:
     # -- heartbeats, on the loop -----------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Find the coordinator and begin to join.
+        """Find the coordinator and start joining the group.
 
         Raises:
-            ConnectionLost, RequestTimeout: no broker answers.
+            ConnectionLost, RequestTimeout: No broker responds.
         """
         self._coordinator = await coordinator(
             self._cluster, GROUPS_TOPIC, self.group, timeout=LOOKUP_TIMEOUT_S
@@ -199,7 +215,7 @@ class Membership:
         self._spawn(self._run())
 
     def _become_new_member(self) -> None:
-        """Take a new member id, to join with it."""
+        """Generate a new member id, and reset the state so that the next heartbeat joins the group."""
         self._member_id = f"{self._cluster.runtime.random.getrandbits(128):032x}"
         self._epoch, self._revision, self._acknowledged = JOIN_EPOCH, 0, 0
         self._keys = frozenset()
@@ -233,7 +249,7 @@ class Membership:
                 failures = 0
                 if (
                     member_id != self._member_id
-                ):  # the member was fenced, so this answer is not for the present one
+                ):  # the member was fenced meanwhile, so this response is for its old id
                     continue
                 await self._take_answer(answer, member_id)
                 if self._acknowledged != self._revision:  # the consumer has partitions to give up
@@ -243,8 +259,10 @@ class Membership:
                     self._give_up_overdue()
 
     async def _denied(self, error: PermissionDenied) -> None:
-        """The user has no permission for the group or for one of the topics. Leave the topic out; if there is
-        nothing else, wait."""
+        """Handle a heartbeat that was denied for lack of permission.
+
+        A denied topic is left out of the subscription for a while. If the group itself is denied, back off.
+        """
         name, now = error.details.get("name", ""), self._loop.time()
         is_topic = error.details.get("resource") == "TOPIC" and name in self._topics
         is_news = is_topic and name not in self._refused
@@ -295,16 +313,18 @@ class Membership:
         return answer
 
     async def _take_answer(self, answer: GroupHeartbeatResponse, member_id: str) -> None:
-        """Note the assignment. Partitions that are missing from this client's metadata are added by a later
-        answer."""
+        """Apply the assignment in a heartbeat response.
+
+        Partitions that are missing from this client's metadata are added when a later response arrives.
+        """
         if answer.assigned is not None:
             self._keys = frozenset(
                 (topic_id, index) for topic_id, indices in answer.assigned.items() for index in indices
             )
         target = self._resolve()
         if len(target) < len(self._keys):
-            # new topics or partitions
-            with contextlib.suppress(RaftlogError):  # tried again at the next answer
+            # The assignment includes topics or partitions that are not cached yet.
+            with contextlib.suppress(RaftlogError):  # retried after the next heartbeat
                 await self._cluster.metadata(list(self._topics), timeout=1.0)
             if member_id != self._member_id:  # the member was fenced
                 return
@@ -312,7 +332,7 @@ class Membership:
         self._epoch, self._revision = answer.member_epoch, answer.revision
         self._target = target
         self._compare()
-        # last, because the consumer reads it first
+        # Written last, because the consumer's thread reads it first.
         self.has_full_share = answer.in_place and len(self._target) == len(self._keys)
         answered, self._answered = self._answered, []
         for future in answered:
@@ -321,8 +341,10 @@ class Membership:
         self._arrived()
 
     def _resolve(self) -> frozenset[PartitionView]:
-        """The partitions of the newest assignment, as far as this client's metadata has them. They are looked
-        up again only if something has changed, because every heartbeat asks."""
+        """Return the partitions of the newest assignment that this client's metadata contains.
+
+        The result is cached, because this runs for every heartbeat.
+        """
         topics = [self._cluster.cache.topics.get(name) for name in self._topics]
         keys, resolved_with, found = self._resolved
         if keys is not self._keys or resolved_with != topics or len(found) < len(keys):
@@ -340,7 +362,9 @@ class Membership:
         return None
 
     def _compare(self) -> None:
-        """Find out whether the consumer has changes to carry out, and whether it has given up everything."""
+        """Compare the owned partitions with the target, and update ``has_change`` and the acknowledged
+        revision.
+        """
         if self._owned <= self._target:
             self._acknowledged = self._revision
             self._overdue_at = None
@@ -354,8 +378,9 @@ class Membership:
         return 3600.0 if self._overdue_at is None else max(self._overdue_at - self._loop.time(), 0.0)
 
     def _give_up_overdue(self) -> None:
-        """Let other members have the revoked partitions, if the consumer was not used in time to give them
-        up."""
+        """Release the revoked partitions to other members if the consumer was not used in time to give them
+        up.
+        """
         if self._overdue_at is None or self._loop.time() < self._overdue_at:
             return
         late = self._owned - self._target
@@ -372,12 +397,16 @@ class Membership:
         self._arrived()
 
     def _note_given_up(self, views: Iterable[PartitionView]) -> None:
-        """Refuse later commits of these partitions whose positions were read before now."""
+        """Record that these partitions were given up, so that commits of positions read before now are
+        rejected.
+        """
         now = next(self._cluster.commit_orders)
         self._given_up.update({(view.topic_id, view.index): now for view in views})
 
     def _fenced(self, member_id: str, error: StaleMember) -> None:
-        """The group has removed this member. Nothing happens if that is known, or was another member."""
+        """Handle the member's removal from the group. Repeated notices, and notices for an old member id, are
+        ignored.
+        """
         if member_id != self._member_id or self._is_fenced:
             return
         log.warning(
@@ -402,16 +431,19 @@ class Membership:
     # -- for the consumer ------------------------------------------------------------------------------------
 
     async def change(self, reads: frozenset[PartitionView]) -> Change | None:
-        """The next change for the consumer to carry out; None: there is none. It may read assigned partitions
-        at once. When it has given up revoked or lost ones, it calls :meth:`release`.
+        """Return the next assignment change for the consumer to apply, or None if there is none.
+
+        The consumer may read assigned partitions immediately. After giving up revoked or lost partitions, it
+        must call :meth:`release`.
 
         Args:
-            reads: what the consumer reads now. An interrupt may have kept it from carrying out the last
-                change.
+            reads: The partitions that the consumer currently reads. An interrupt may have kept it from
+                applying the last change.
 
         Raises:
-            PermissionDenied: the user may not read a topic, or not use the group. Nothing is changed by that.
-            RaftlogError: the group refuses this member for good.
+            PermissionDenied: The user is not allowed to read a topic or to use the group. The assignment is
+                unaffected.
+            RaftlogError: The group has permanently rejected this member.
         """
         self._take_released()
         error = self._error
@@ -431,13 +463,14 @@ class Membership:
         return None
 
     def release(self, change: Change) -> None:
-        """The consumer has given up these partitions, and commits no offsets of them any more. May be called
-        from any thread."""
+        """Report that the consumer has given up these partitions and will not commit their offsets again.
+        Thread-safe.
+        """
         self._released.append(change.views)
         self._call_soon(self._take_released)
 
     def _take_released(self) -> None:
-        """Take note of what the consumer has given up."""
+        """Process the partitions that the consumer has released."""
         while self._released:
             views = self._released.popleft()
             self._lost -= views
@@ -449,12 +482,12 @@ class Membership:
 
     @property
     def target(self) -> frozenset[PartitionView]:
-        """The newest assignment. The consumer need not hold it yet."""
+        """The newest assignment, which the consumer may not have applied yet."""
         return self._target
 
     @property
     def lost(self) -> frozenset[PartitionView]:
-        """Partitions that the consumer still reads, and that other members may read already."""
+        """The partitions that the consumer still reads, although other members may already own them."""
         return self._lost
 
     def check(self, views: Iterable[PartitionView]) -> None:
@@ -471,12 +504,12 @@ class Membership:
 
     @property
     def epoch(self) -> int:
-        """The member's epoch in the newest answer."""
+        """The member's epoch in the latest heartbeat response."""
         return self._epoch
 
     @property
     def identity(self) -> MemberIdentity:
-        """Who the consumer is in the group now."""
+        """The consumer's current identity in the group, with a new commit sequence number."""
         return MemberIdentity(self, self._member_id, next(self._cluster.commit_orders))
 
     async def call(
@@ -487,17 +520,18 @@ class Membership:
         timeout: float,
         member_id: str | None = None,
     ) -> None:
-        """Send the coordinator positions that only this member may commit.
+        """Send the coordinator a request with positions that only this member may commit.
 
         Args:
-            make: makes the request; called again if the member's epoch has grown meanwhile.
-            order: number of the commit, taken when the positions were read.
-            timeout: seconds.
-            member_id: the member that has read the positions; None: the present one.
+            make: Builds the request. It is called again if the member's epoch has increased in the meantime.
+            order: The commit's sequence number, drawn when the positions were read.
+            timeout: The timeout in seconds.
+            member_id: The member id under which the positions were read. The default is the current id.
 
         Raises:
-            StaleMember: the member was fenced, or has not held one of the partitions all the time since.
-            RaftlogError: the error of the last attempt.
+            StaleMember: The member was fenced, or has not owned one of the partitions continuously since the
+                positions were read.
+            RaftlogError: The error of the last attempt.
         """
         deadline = self._loop.time() + timeout
         if self._no_commit_before > self._loop.time():
@@ -520,13 +554,13 @@ class Membership:
                 self._no_commit_before = self._loop.time() + DENIED_S
                 raise
             except StaleMember as error:
-                if self._closed:  # for example by a signal handler, and has left the group
+                if self._closed:  # the consumer left the group, for example in a signal handler
                     raise Closed("the consumer is closed") from error
                 now = error.details.get("member_epoch", LEAVE_EPOCH)
                 if now == LEAVE_EPOCH or asker != self._member_id:
                     self._fenced(asker, error)
                     raise
-                if now == epoch:  # the epoch is right, so one of the partitions is not this member's
+                if now == epoch:  # the epoch is current, so the member does not own one of the partitions
                     raise
                 while self._epoch == epoch and asker == self._member_id:
                     await self._next_answer(deadline)
@@ -541,7 +575,7 @@ class Membership:
                 )
 
     async def _next_answer(self, deadline: float) -> None:
-        """Wait for the answer to the next heartbeat."""
+        """Wait for the next heartbeat response."""
         if self._closed:
             raise Closed("the consumer is closed")
         error = self._denial or self._error
@@ -567,10 +601,11 @@ class Membership:
         """Commit offsets of partitions that this member holds.
 
         Args:
-            order: number of the commit, taken when the positions were read; None: they were read just now.
+            order: The commit's sequence number, drawn when the positions were read. Pass None if they were
+                just read.
 
         Raises:
-            As :meth:`call`.
+            Any error that :meth:`call` raises.
         """
         group = self.group
 
@@ -581,15 +616,15 @@ class Membership:
         await self.call(request, self.next_order() if order is None else order, timeout=timeout)
 
     def next_order(self) -> int:
-        """The number for a commit whose positions are read now. May be called from any thread."""
+        """Return the sequence number for a commit whose positions are being read now. Thread-safe."""
         return next(self._cluster.commit_orders)
 
     async def committed(self, views: Sequence[PartitionView]) -> dict[PartitionView, GroupOffset]:
-        """The offsets that the group has committed. Waits while a transaction is about to commit some.
+        """Return the group's committed offsets, waiting while an open transaction has pending offsets.
 
         Raises:
-            UnstableOffsets: the transaction does not end in time.
-            ConnectionLost, RequestTimeout: the coordinator does not answer.
+            UnstableOffsets: The transaction did not end in time.
+            ConnectionLost, RequestTimeout: The coordinator does not respond.
         """
         by_key = {(view.topic_id, view.index): view for view in views}
         place = self._coordinator
@@ -618,11 +653,11 @@ class Membership:
 
 
 def positions_of(consumer: Any) -> tuple[MemberIdentity, dict[TopicPartition, tuple[int, int]]]:
-    """What a transaction commits of a consumer: who it is in its group, and its positions.
+    """Return the consumer's group identity and positions, for a transaction to commit.
 
     Raises:
-        ConfigError: it is no consumer, or has no group.
-        StaleMember: some of its partitions went to another member.
+        ConfigError: The argument is not a consumer, or the consumer has no group.
+        StaleMember: Some of its partitions moved to another member.
     """
     if not hasattr(consumer, "positions_for_commit"):
         raise ConfigError(f"send_offsets takes the consumer, and commits its positions; not {consumer!r}")

@@ -1,5 +1,8 @@
-"""What an iteration over a consumer's records decides. How it waits, and the loop that hands out records one
-by one, are in ``sync.consumer`` and ``aio.consumer``."""
+"""The logic that the blocking and the asyncio record iterators share.
+
+The code that waits, and the loop that returns records one by one, are in ``sync.consumer`` and
+``aio.consumer``.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +18,18 @@ from raftlog.client.consumer.offsets import check_timeout, stops_at_end
 
 
 class Iteration:
-    """One iteration over a consumer's records. An exception that interrupts the search for the next record
-    does not end it.
+    """One iteration over a consumer's records. An exception raised while waiting for a record does not end
+    it.
 
     Args:
-        core: the consumer's.
-        use: who uses the consumer.
-        until: "end": stop where the partitions end when the iteration begins. None: go on for ever.
-        idle_timeout: stop when no record has come for so many seconds.
+        core: The consumer's core.
+        use: Tracks which thread or task is using the consumer.
+        until: "end" stops at the end offsets that the partitions have when the iteration begins. None never
+            stops.
+        idle_timeout: Stop when no record has arrived for this many seconds.
 
     Raises:
-        ConfigError: ``until`` or ``idle_timeout`` is something else.
+        ConfigError: ``until`` or ``idle_timeout`` is invalid.
     """
 
     __slots__ = (
@@ -57,23 +61,23 @@ class Iteration:
         self._is_over = False
         self._me = weakref.ref(self)
         self.user: Any = None
-        """The thread or task that has asked for the newest record."""
+        """The thread or task that most recently requested a record."""
 
     def _ends_here(self) -> bool:
-        """Whether there is no next record to look for."""
+        """Return whether the iteration is over, for example because the consumer was closed."""
         if self._has_begun and self._assignment.closed and not self._core.has_committed_ahead:
             self._is_over = True
         return self._is_over
 
     def _find(self) -> Actions[bool]:
-        """Wait for records, and let them be taken from ``assignment.current`` one after another.
+        """Wait for records, and make them available to the iterator in ``assignment.current``.
 
         Returns:
             False at the end of the iteration.
 
         Raises:
-            Closed: the consumer is closed.
-            And as :meth:`ConsumerCore.take`.
+            Closed: The consumer is closed.
+            Any error that :meth:`ConsumerCore.take` raises.
         """
         core, held = self._core, self._assignment
         if core.config.auto_commit:

@@ -1,5 +1,6 @@
-"""Offsets and partitions as users name them, and lookups of offsets: where a partition begins and ends, and
-which record was the first at a time."""
+"""Offset lookups (earliest, latest or by time), and validation of the offsets and partitions that users
+pass.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +37,14 @@ log = logging.getLogger("raftlog.client")
 T = TypeVar("T")
 PartitionName: TypeAlias = TopicPartition | tuple[str, int]
 PartitionNames: TypeAlias = PartitionName | Collection[PartitionName]
-"""One of the arguments of a method that takes any number of partitions, or a collection with all of them."""
+"""One argument of a method that takes any number of partitions: a single partition, or a collection of
+them.
+"""
 Offset: TypeAlias = int | tuple[int, str]
-"""An offset to commit, which is that of the next record to read: alone, or with metadata."""
+"""An offset to commit (that of the next record to read), either alone or as an (offset, metadata) pair."""
 
 Found: TypeAlias = dict[PartitionView, int | RaftlogError]
-"""The offsets that were looked up, or why there is none."""
+"""The result of an offset lookup for each partition: the offset, or the error."""
 Report: TypeAlias = Callable[[Found], Awaitable[None]]
 
 LOOKUP_TIMEOUT_S: Final = 30.0
@@ -54,12 +57,12 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class OffsetFinder:
-    """Asks the leaders of partitions for offsets.
+    """Looks up offsets at the partitions' leaders.
 
     Args:
-        cluster: the client on whose event loop this runs.
-        isolation: with READ_COMMITTED a partition ends where its first open transaction begins.
-        timeout: seconds for one lookup.
+        cluster: The client on whose event loop the lookups run.
+        isolation: With READ_COMMITTED, a partition ends where its first open transaction begins.
+        timeout: The timeout of one lookup, in seconds.
     """
 
     def __init__(
@@ -70,7 +73,7 @@ class OffsetFinder:
         self._timeout = timeout
 
     async def find(self, view: PartitionView, timestamp_ms: int) -> int:
-        """:meth:`find_each` for one partition."""
+        """Look up the offset for a time in one partition. See :meth:`find_each`."""
         return (await self.find_each([view], timestamp_ms))[0]
 
     async def find_each(
@@ -79,16 +82,19 @@ class OffsetFinder:
         timestamp_ms: int,
         times: dict[PartitionView, int] | None = None,
     ) -> list[int]:
-        """The offset that the leader of each partition names for a time: not above the first record of that
-        time or later.
+        """Return the offset that each partition's leader reports for a time.
+
+        The offset is at or before the first record at or after that time.
 
         Args:
-            views: the partitions.
-            timestamp_ms: milliseconds since the epoch, or OFFSET_EARLIEST or OFFSET_LATEST.
-            times: is given the time of the record at each offset, as far as the leader names it; else -1.
+            views: The partitions.
+            timestamp_ms: Milliseconds since the epoch, or OFFSET_EARLIEST or OFFSET_LATEST.
+            times: If given, receives the timestamp of the record at each offset, or -1 if the leader reports
+                none.
 
         Raises:
-            RaftlogError: the error of the last attempt before the timeout, of any partition.
+            RaftlogError: A partition's lookup failed. This is the error of its last attempt before the
+                timeout.
         """
         found = await self.find_all(views, timestamp_ms, times=times)
         offsets = []
@@ -106,11 +112,11 @@ class OffsetFinder:
         report: Report | None = None,
         times: dict[PartitionView, int] | None = None,
     ) -> Found:
-        """:meth:`find_each`, with the error of each partition that has one.
+        """Look up offsets like :meth:`find_each`, but return each partition's error instead of raising it.
 
         Args:
-            report: is also given the answers as they come, each once. It must not raise.
-            times: see :meth:`find_each`.
+            report: If given, also receives each result once, as soon as it arrives. It must not raise.
+            times: See :meth:`find_each`.
         """
         found: Found = {}
 
@@ -133,23 +139,24 @@ class OffsetFinder:
         return found
 
     async def since_each(self, views: Sequence[PartitionView], timestamp_ms: int) -> list[int]:
-        """The offset of the first record of that time or later in each partition; the end if there is none.
+        """Return the offset of the first record at or after a time in each partition, or the end if there is
+        none.
 
         Raises:
-            RaftlogError: as :meth:`find_each`.
+            RaftlogError: A partition's lookup failed, as in :meth:`find_each`.
         """
         if timestamp_ms > _TIME_MAX:
             return await self.find_each(views, OFFSET_LATEST)
         times: dict[PartitionView, int] = {}
         if timestamp_ms < 0:
-            # To brokers these numbers mean OFFSET_EARLIEST and the like. Hardly a log has older records at
-            # its beginning, so the first one that is read is mostly the one.
+            # Brokers interpret negative timestamps as sentinels such as OFFSET_EARLIEST, so scan from the
+            # beginning instead. Few logs start with even older records, so the first record usually matches.
             offsets = await self.find_each(views, OFFSET_EARLIEST)
             times = dict.fromkeys(views, timestamp_ms)
         else:
             offsets = await self.find_each(views, timestamp_ms, times)
-        # Brokers of older releases name a batch that may begin before the record, with the time that was
-        # asked for.
+        # Older brokers return the start of a batch, which may lie before the record, and echo the requested
+        # time. Scan these partitions to find the exact record.
         unsure = [number for number, view in enumerate(views) if times[view] == timestamp_ms]
         found = await asyncio.gather(
             *(self._search(views[number], offsets[number], timestamp_ms) for number in unsure)
@@ -159,7 +166,7 @@ class OffsetFinder:
         return offsets
 
     async def _search(self, view: PartitionView, offset: int, timestamp_ms: int) -> int:
-        """The offset of the first record of that time or later, found by reading from ``offset`` on."""
+        """Scan forward from ``offset``, and return the offset of the first record at or after the time."""
         from raftlog.record.codec import decode_batch
 
         while True:
@@ -175,7 +182,7 @@ class OffsetFinder:
                     continue
                 try:
                     records = decode_batch(batch, view.topic, view.index, check=False)
-                except CorruptBatch:  # the consumer that reads from there raises the error
+                except CorruptBatch:  # the consumer will raise this error when it reads the batch
                     return max(parsed.base_offset, offset)
                 for record in records:
                     if record.offset >= offset and record.timestamp_ms >= timestamp_ms:
@@ -187,8 +194,10 @@ class OffsetFinder:
     async def read_at(
         self, view: PartitionView, offset: int, bytes_max: int = _READ_BYTES
     ) -> tuple[memoryview, list[tuple[int, int, int]]]:
-        """Fetch once, without a long poll: the frames from ``offset`` on, which are none at the end of the
-        log, and the aborted transactions among them. A first batch is returned whatever its size."""
+        """Fetch once from ``offset``, without a long poll, and return the data and its aborted transactions.
+
+        The data is empty at the end of the log. The first batch is returned even if it exceeds ``bytes_max``.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._timeout
         wanted = FetchPartition(view.topic_id, view.index, offset, -1, bytes_max)
@@ -206,13 +215,13 @@ class OffsetFinder:
 
 
 class _Lookup:
-    """Asks each leader for all of its partitions at once, and again for those that fail.
+    """One offset lookup, which sends one request per leader and retries the partitions that fail.
 
     Args:
-        cluster, isolation, timestamp_ms, timeout: see :class:`OffsetFinder`.
-        tasks: the lookup is over when they are.
-        report: is given the answers as they come.
-        times: see :meth:`OffsetFinder.find_each`.
+        cluster, isolation, timestamp_ms, timeout: See :class:`OffsetFinder`.
+        tasks: The task group for the requests. The lookup is complete when all of its tasks are.
+        report: Receives the results as they arrive.
+        times: See :meth:`OffsetFinder.find_each`.
     """
 
     def __init__(
@@ -236,7 +245,7 @@ class _Lookup:
         self._deadline = self._loop.time() + timeout
 
     async def ask_leaders(self, views: Iterable[PartitionView], attempt: int = 1) -> None:
-        """Ask the leaders that are connected now, and each other one as soon as it is found."""
+        """Query the connected leaders now, and each other leader as soon as it is found."""
         by_leader: dict[RpcConnection, list[PartitionView]] = {}
         sought: dict[asyncio.Future[RpcConnection], PartitionView] = {}
         for view in views:
@@ -309,28 +318,28 @@ class _Lookup:
 def check_timeout(given: T, name: str = "timeout") -> T:
     """Return the argument if it is a number of seconds or None; otherwise raise ConfigError."""
     if given is not None and (
-        isinstance(given, bool) or not isinstance(given, (int, float)) or given != given  # not a number
+        isinstance(given, bool) or not isinstance(given, (int, float)) or given != given  # NaN
     ):
         raise ConfigError(f"{name}={given!r}: a timeout is a number of seconds")
     return given
 
 
 def check_count(given: int, name: str = "max_records") -> int:
-    """Return the argument if it is a number of records; otherwise raise ConfigError."""
+    """Return the argument if it is a positive integer, and raise ConfigError otherwise."""
     if isinstance(given, bool) or not isinstance(given, int) or given < 1:
         raise ConfigError(f"{name}={given!r} is not an integer from 1")
     return given
 
 
 def stops_at_end(until: object) -> bool:
-    """Whether an iteration stops at the end. Raises ConfigError if ``until`` is neither None nor "end"."""
+    """Return whether ``until`` is "end". Raise ConfigError if it is neither "end" nor None."""
     if until not in (None, "end"):
         raise ConfigError(f"until={until!r}: an iteration goes on until the 'end', or for ever (None)")
     return until is not None
 
 
 def place_of(given: object) -> TopicPartition:
-    """The partition that a user names. Raises ConfigError if it is not (topic, number)."""
+    """Convert a user's (topic, number) pair to a TopicPartition. Raise ConfigError for anything else."""
     if isinstance(given, (tuple, list)) and len(given) == 2:
         topic, number = given
         if isinstance(topic, str) and hasattr(number, "__index__"):
@@ -339,7 +348,7 @@ def place_of(given: object) -> TopicPartition:
 
 
 def places_of(given: Sequence[PartitionNames]) -> list[TopicPartition]:
-    """The partitions that a user names, one after another or, as Kafka's clients have it, in a list."""
+    """Convert partitions that were passed as separate arguments, or in one list as in Kafka's clients."""
     places: Collection[Any] = given
     if len(given) == 1 and isinstance(given[0], (list, tuple, Set)):
         inner = given[0]
@@ -349,17 +358,17 @@ def places_of(given: Sequence[PartitionNames]) -> list[TopicPartition]:
 
 
 def checked_offsets(given: object) -> dict[TopicPartition, Offset]:
-    """Offsets to commit, by partition. Raises ConfigError if they are given in another form."""
+    """Validate a user's mapping of partitions to offsets. Raise ConfigError if it has the wrong form."""
     if not isinstance(given, Mapping):
         raise ConfigError(f"offsets are given as {{(topic, partition): offset}}, not as {given!r}")
     return {place_of(place): offset for place, offset in given.items()}
 
 
 def to_ms(when: int | datetime) -> int:
-    """Milliseconds since the epoch.
+    """Convert a time to milliseconds since the epoch.
 
     Raises:
-        ConfigError: ``when`` is a datetime without a timezone, or no time at all.
+        ConfigError: ``when`` is a datetime without a timezone, or is neither a datetime nor an integer.
     """
     if isinstance(when, datetime):
         if when.tzinfo is None:
@@ -375,10 +384,10 @@ def to_ms(when: int | datetime) -> int:
 
 
 def row_of(view: PartitionView, offset: Offset, term: int = UNKNOWN_TERM) -> GroupOffset:
-    """An offset to commit, as a row of the request.
+    """Convert an offset to commit into a row of the commit request.
 
     Raises:
-        ConfigError: the user has given something else.
+        ConfigError: The offset or its metadata is invalid.
     """
     number, metadata = offset if isinstance(offset, tuple) else (offset, "")
     if not is_offset(number) or not isinstance(metadata, str):

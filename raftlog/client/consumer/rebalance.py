@@ -1,9 +1,9 @@
-"""A consumer's part in its group: taking over partitions, giving them up, and committing offsets.
+"""A consumer's side of a rebalance: taking over partitions, giving them up, and committing offsets.
 
-Partitions change hands only while the consumer is used, in its user's thread or task. Then user callbacks run
-where users expect them, and positions are exact when they are committed. What waits is written as actions
-(see ``actions``), so positions are read before a commit is sent, and what was committed is noted when it has
-returned.
+Partitions move only while the consumer is being used, in the user's thread or task. User callbacks therefore
+run where users expect them, and positions are exact when they are committed. Steps that wait are yielded as
+actions (see ``actions``), so positions are read before a commit is sent, and the committed offsets are
+recorded after it returns.
 """
 
 from __future__ import annotations
@@ -40,17 +40,19 @@ log = logging.getLogger("raftlog.client")
 _OF_COMMITS: Final = {"auto_commit", "enable_auto_commit", "semantics", "on_assigned", "on_revoked"}
 
 Row: TypeAlias = tuple[AssignedPartition | None, GroupOffset]
-"""An offset to commit, and its partition if this consumer holds it."""
+"""An offset to commit, paired with its partition, or with None if this consumer does not hold the
+partition.
+"""
 
 
 class RebalanceHandler:
-    """Carries out what the group asks of one consumer.
+    """Applies the group's assignment changes to one consumer, and commits its offsets.
 
     Args:
-        cluster: finds partitions that the consumer does not hold.
-        config: the consumer's settings.
-        member: the consumer's membership.
-        assignment: its partitions.
+        cluster: The client, used to look up partitions that the consumer does not hold.
+        config: The consumer's settings.
+        member: The consumer's group membership.
+        assignment: The consumer's partitions.
     """
 
     def __init__(
@@ -58,17 +60,21 @@ class RebalanceHandler:
     ) -> None:
         self.member = member
         self.in_progress = False
-        """Partitions are changing hands. User callbacks may use the consumer meanwhile."""
+        """True during a rebalance. User callbacks may call the consumer during that time."""
         self.has_joined = False
-        """The group has given this consumer its first share, which may be nothing."""
+        """True once the consumer has received its initial assignment, which may be empty."""
         self._cluster = cluster
         self._config = config
         self._assignment = assignment
         self._unfinished = False
         self.auto_commits = config.auto_commit
-        """Commit what the user has processed. Not after an exception has ended its ``with`` block."""
+        """Whether processed records are committed automatically. This is turned off when an exception ends
+        the consumer's ``with`` block.
+        """
         self._knows_of_commits = bool(config.model_fields_set & _OF_COMMITS)
-        """The program has committed, or its settings say who does."""
+        """True if the program has committed or has configured commits, so that it needs no warning about
+        never committing.
+        """
 
     # -- rebalances ------------------------------------------------------------------------------------------
 
@@ -80,11 +86,14 @@ class RebalanceHandler:
         return self.member.has_change or self._unfinished or bool(self._assignment.without_stop_offset)
 
     def rebalance(self) -> Actions[None]:
-        """Take over and give up partitions until the consumer holds what the group has assigned to it. If a
-        callback raises, its partitions change hands all the same. After an interrupt the next call continues.
+        """Take over and give up partitions until the consumer holds exactly what the group has assigned to
+        it.
+
+        If a callback raises, its partitions still move. After an interrupt, the next call continues the
+        rebalance.
 
         Raises:
-            RaftlogError: the group refuses this member for good.
+            RaftlogError: The group has permanently rejected this member.
         """
         held = self._assignment
         self._unfinished = True
@@ -98,12 +107,12 @@ class RebalanceHandler:
             try:
                 if self._config.on_assigned is not None:
                     yield Callback(self._config.on_assigned, sorted(each.name for each in new))
-            except Exception:  # the user has been told; after an interrupt the user is told again
+            except Exception:  # the callback ran; only an interrupt makes it run again
                 self._mark_reported(new)
                 raise
             self._mark_reported(new)
         self.has_joined = self.has_joined or self.member.has_full_share
-        if held.without_stop_offset:  # of new partitions, or of earlier ones whose lookup failed
+        if held.without_stop_offset:  # new partitions, or earlier ones whose lookup failed
             held.add_stop_offsets((yield held.end_offsets(list(held.without_stop_offset))))
         self._unfinished = False
 
@@ -113,17 +122,17 @@ class RebalanceHandler:
 
     @property
     def is_joining(self) -> bool:
-        """Whether it is not known yet what this consumer's first share will be."""
+        """Whether the consumer's initial assignment is still unknown."""
         return not (self.has_joined or self.in_progress or self.member.has_full_share)
 
     def assigned(self) -> list[TopicPartition]:
-        """The partitions that the consumer holds, or will hold after its first rebalance."""
+        """Return the partitions that the consumer holds, or will hold after its first rebalance."""
         if self.has_joined or self.in_progress:
             return self._assignment.names()
         return sorted(TopicPartition(view.topic, view.index) for view in self.member.target)
 
     def not_joined(self, seconds: float) -> RequestTimeout:
-        """The error for a first share that has not come."""
+        """Build the error for an initial assignment that did not arrive in time."""
         return RequestTimeout(
             f"group {self.member.group!r} has given this consumer nothing within {seconds:g} s: its "
             "coordinator does not answer, or other members have not given up what is to be its",
@@ -141,7 +150,9 @@ class RebalanceHandler:
                 yield from self._give_up(change)
 
     def _warn_if_never_committed(self) -> None:
-        """Kafka's consumers commit by default, so people expect that of a group."""
+        """Warn if records were consumed but never committed. Kafka's consumers commit by default, so users
+        may expect that.
+        """
         if self._knows_of_commits:
             return
         self._knows_of_commits = True
@@ -173,17 +184,17 @@ class RebalanceHandler:
     # -- committing ------------------------------------------------------------------------------------------
 
     def positions(self) -> dict[TopicPartition, tuple[int, int]]:
-        """Each partition's position and the term of the record before it, for a transaction to commit.
+        """Return each partition's position and the term of the preceding record, for a transaction to commit.
 
         Raises:
-            StaleMember: some of the partitions are lost.
+            StaleMember: Some of the partitions are lost.
         """
         self._knows_of_commits = True
         partitions = self._assignment.partitions.values()
         self.member.check(each.view for each in partitions)
         for each in partitions:
             self._assignment.skip_hidden(each)
-        self._assignment.note_uncommitted(partitions)  # the outcome of the transaction is not reported here
+        self._assignment.note_uncommitted(partitions)  # this class never learns the transaction's outcome
         found = {each.name: self._assignment.handed_out(each) for each in partitions}
         return {name: (position, term) for name, (position, term) in found.items() if position is not None}
 
@@ -194,7 +205,7 @@ class RebalanceHandler:
             yield from self._commit_given(offsets, timeout)
             return
         if self._config.enable_auto_commit and self._assignment.undo is not None:
-            return  # in a signal handler: what was handed out before it was committed before that
+            return  # called from a signal handler; all returned records are already committed
         lost, moved = self.member.lost, self._assignment.uncommitted()
         yield from self._commit_positions([each for each in moved if each.view not in lost], timeout)
         self.member.check(each.view for each in self._assignment.partitions.values())
@@ -202,7 +213,7 @@ class RebalanceHandler:
     def _commit_positions(
         self, partitions: Iterable[AssignedPartition], timeout: float = LOOKUP_TIMEOUT_S
     ) -> Actions[None]:
-        """Commit the positions behind what was handed out, where they have changed."""
+        """Commit the positions of those partitions that have moved since their last commit."""
         order = self.member.next_order()
         yield from self._commit(self._moved_rows(partitions), timeout, order)
 
@@ -217,8 +228,11 @@ class RebalanceHandler:
         return rows
 
     def commit_processed(self) -> Actions[None]:
-        """Begin to commit the positions behind what was handed out, without waiting for that: the user asks
-        for more, and so has processed it. A failure is logged."""
+        """Start committing the current positions in the background. A failure is only logged.
+
+        This is called when the user requests more records, which implies that the earlier ones were
+        processed.
+        """
         order, lost = self.member.next_order(), self.member.lost
         rows = self._moved_rows(each for each in self._assignment.uncommitted() if each.view not in lost)
         if rows:
@@ -228,7 +242,7 @@ class RebalanceHandler:
         async def commit() -> None:
             try:
                 await self.member.commit([row for _, row in rows], order, timeout=LOOKUP_TIMEOUT_S)
-            except Closed:  # closing has committed them
+            except Closed:  # close() has committed the positions
                 return
             except RaftlogError as error:
                 log.warning("group %s: positions were not committed: %s", self.member.group, error)
@@ -238,10 +252,13 @@ class RebalanceHandler:
         self._cluster.spawn(commit())
 
     def _note_saving(self, rows: Sequence[Row]) -> object:
-        """Note that these offsets are about to be committed. Returns what identifies this commit."""
+        """Record that a commit of these offsets is starting, and return a token that identifies the
+        commit.
+        """
         saving = object()
         assigned = [each for each, _ in rows if each is not None]
-        # if the answer is lost, the commit may have been carried out
+        # If the response is lost, the commit may still have succeeded, so the committed offsets are unknown
+        # until then.
         self._assignment.note_uncommitted(assigned)
         for each in assigned:
             each.latest_commit = saving
@@ -249,8 +266,10 @@ class RebalanceHandler:
         return saving
 
     def commit_taken(self) -> Actions[None]:
-        """Commit the positions behind records that a poll is about to hand out. If that fails they are not
-        handed out, and the next poll takes them again."""
+        """Commit the positions after the records that a poll is about to return.
+
+        If the commit fails, the records are not returned, and the next poll takes them again.
+        """
         order = self.member.next_order()
         yield from self._commit(
             [
@@ -263,14 +282,15 @@ class RebalanceHandler:
         )
 
     def commit_decoded(self, each: AssignedPartition) -> Actions[None]:
-        """Commit the offset behind all decoded records of a partition, before an iteration hands them out one
-        by one."""
+        """Commit the offset after all decoded records of a partition, before an iterator returns them one by
+        one.
+        """
         end = each.offset_at(each.cursor + each.available())
         yield from self._commit([(each, row_of(each.view, end))], LOOKUP_TIMEOUT_S, self.member.next_order())
         each.committed_ahead = end
 
     def _commit(self, rows: Sequence[Row], timeout: float, order: int) -> Actions[None]:
-        """Commit, and note in the partitions what was committed."""
+        """Commit the offsets, and record them in the partitions."""
         if not rows:
             return
         saving = self._note_saving(rows)
@@ -281,7 +301,8 @@ class RebalanceHandler:
         try:
             yield from self._commit_positions(partitions)
         except RaftlogError as error:
-            # What was handed out was committed before that. Only the target of a seek is not committed.
+            # With enable_auto_commit, all returned records are already committed, so only the target of a
+            # seek is lost.
             log.warning("group %s: not committed while giving up partitions: %s", self.member.group, error)
 
     def _commit_given(self, offsets: Mapping[PartitionName, Offset], timeout: float) -> Actions[None]:
@@ -300,7 +321,7 @@ class RebalanceHandler:
     # -- committed offsets -----------------------------------------------------------------------------------
 
     async def committed(self, place: PartitionName) -> GroupOffset | None:
-        """What the group has committed of a partition, which this consumer need not hold."""
+        """Return the group's committed offset for a partition, which this consumer need not hold."""
         name = place_of(place)
         each = self._assignment.partitions.get(name)
         view = each.view if each is not None else await self._find_view(name)
@@ -312,13 +333,13 @@ class RebalanceHandler:
         )
 
     def seek_to_committed(self, places: Sequence[PartitionNames]) -> None:
-        """Continue at the committed offsets, which are looked up when they are needed."""
+        """Continue reading at the committed offsets, which are looked up lazily."""
         for each in self._assignment.select(places):
             self._assignment.jump(each, None, COMMITTED)
 
 
 def note_saved(rows: Iterable[Row], saving: object) -> None:
-    """Note in the partitions what was committed, unless a newer commit is under way."""
+    """Record the committed offsets in the partitions, unless a newer commit has started since."""
     for each, row in rows:
         if each is not None and each.latest_commit is saving:
             each.committed = row.offset

@@ -1,9 +1,9 @@
-"""Follows a topic, and keeps the newest value of each key in memory: the part of ``log.table`` that runs on
-an event loop.
+"""Follows a topic and keeps the newest value of each key in memory. This is the event loop side of
+``log.table``.
 
-The topic is read from its beginning. The rows are shown once everything is in them that was there when the
-reading began. From then on each new record changes them as it comes. If records were lost that may have
-changed a row, the topic is read anew: the old rows are shown until the new ones are complete.
+The topic is read from its beginning. The rows become visible once they include every record that existed when
+reading began. After that, each new record is applied as it arrives. If records that may have changed a row
+were lost, the topic is reloaded, and the old rows stay visible until the new ones are complete.
 """
 
 from __future__ import annotations
@@ -38,25 +38,30 @@ log = logging.getLogger("raftlog.client")
 T = TypeVar("T")
 
 RECORDS_AT_ONCE: Final = 1000
-"""Others on the event loop wait while so many records are taken."""
+"""The maximum number of records applied before yielding to other tasks on the event loop."""
 _LOOKS_AGAIN: Final = 3
-"""While a table loads, compaction may remove a record for a newer one beyond the end, and the rows have
-neither. So the end is looked up again, at most so often: a busy topic's moves for ever, and each round is
-shorter than the one before."""
+"""The maximum number of times that a loading table looks up the end offsets again.
+
+During loading, compaction may remove a record in favour of a newer one beyond the known end, so the rows
+would have neither. The number is limited because the end of a busy topic never stops moving, and each round
+is shorter than the previous one.
+"""
 _CONFIG: Final = ConsumerConfig(auto_offset_reset="none")
 
 
 class TableFollower:
-    """Belongs to the event loop on which it is made. Other threads may read the attributes.
+    """Reads a topic into a dict, and keeps that dict up to date.
+
+    A follower belongs to the event loop on which it was created. Other threads may read its attributes.
 
     Args:
-        cluster: the client of that loop.
-        topic: the topic's name.
+        cluster: The cluster client of that loop.
+        topic: The topic's name.
 
     Attributes:
-        rows: key -> newest value. Another dict takes its place when the topic was read anew.
-        is_loaded: whether ``rows`` are complete.
-        error: why the follower has stopped; None: it follows.
+        rows: The newest value of each key. The dict is replaced when the topic is reloaded.
+        is_loaded: Whether the initial load is complete.
+        error: The reason why the follower stopped, or None while it is running.
     """
 
     def __init__(self, cluster: ClusterClient, topic: str) -> None:
@@ -66,13 +71,15 @@ class TableFollower:
         self._cluster = cluster
         self._topic = topic
         self._core: ConsumerCore | None = None
-        """Reads the rows that are shown. None: they are not complete, or the topic is read anew."""
+        """The consumer that feeds the visible rows. It is None while the topic is being loaded or
+        reloaded.
+        """
         self._trouble: RaftlogError | None = None
-        """Why the last attempt to read the topic ended."""
+        """The error that ended the last attempt to read the topic."""
         self._waiting = Waiters()
-        """Called when a position has moved."""
+        """Callbacks to call when a position advances."""
         self._taken = 0
-        """How many records were taken."""
+        """The total number of records read so far."""
         self._has_warned = False
         self._task = cluster.spawn(self._run())
 
@@ -125,7 +132,7 @@ class TableFollower:
                 else:
                     await wait_until(partial(core.when_arrived, seen), None)
         except UnknownTopic:
-            if is_current(core):  # otherwise there may be another one of that name
+            if is_current(core):  # otherwise the topic may have been recreated
                 raise
         finally:
             self._core = None
@@ -161,12 +168,12 @@ class TableFollower:
     # -- waiting ---------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Wait until the rows are complete.
+        """Wait until the initial load is complete.
 
         Raises:
-            UnknownTopic: there is no such topic.
-            RequestTimeout: no record has come for ``LOOKUP_TIMEOUT_S`` seconds.
-            Closed: the table is closed.
+            UnknownTopic: The topic does not exist.
+            RequestTimeout: No record has arrived for ``LOOKUP_TIMEOUT_S`` seconds.
+            Closed: The table is closed.
         """
         seen = -1
 
@@ -184,7 +191,9 @@ class TableFollower:
         self._check()
 
     async def catch_up(self, record: RecordMetadata | BatchRange | None, timeout: float | None) -> None:
-        """See :meth:`raftlog.Table.catch_up`."""
+        """Wait until the table contains a given record, or all current records. See
+        :meth:`raftlog.Table.catch_up`.
+        """
         deadline = Deadline(check_timeout(timeout), asyncio.get_running_loop().time)
         ends: dict[TopicPartition, int] | None = None
         if record is not None:
@@ -195,12 +204,12 @@ class TableFollower:
             async with asyncio.timeout(deadline.left()):
                 core = await self._current_core()
                 if ends is None or not ends.keys() <= core.assignment.partitions.keys():
-                    with contextlib.suppress(RaftlogError):  # the consumer finds out if the topic was deleted
+                    with contextlib.suppress(RaftlogError):  # the consumer itself detects a deleted topic
                         await core.look_for_added()
                         core.read_added()
                 if ends is None:
                     ends = await self._ask(lambda core: core.assignment.end_offsets())
-        except RequestTimeout:  # of a leader that does not answer
+        except RequestTimeout:  # a leader did not respond: keep that more specific error
             raise
         except TimeoutError:
             raise self._is_behind() from None
@@ -225,7 +234,7 @@ class TableFollower:
         return RequestTimeout(f"table {self._topic!r} has not caught up in time", indeterminate=False)
 
     async def lag(self) -> dict[TopicPartition, int]:
-        """See :meth:`raftlog.Table.lag`."""
+        """Return the table's lag in each partition. See :meth:`raftlog.Table.lag`."""
 
         def count(core: ConsumerCore) -> Awaitable[dict[TopicPartition, int]]:
             held = core.assignment
@@ -234,7 +243,7 @@ class TableFollower:
         return await self._ask(count)
 
     async def _ask(self, question: Callable[[ConsumerCore], Awaitable[T]]) -> T:
-        """Ask the leaders about the topic that has the name now."""
+        """Run a lookup on the current consumer, and repeat it if the topic is recreated in the meantime."""
         while True:
             core = await self._current_core()
             try:
@@ -244,13 +253,13 @@ class TableFollower:
                     raise
 
     async def _current_core(self) -> ConsumerCore:
-        """What reads the rows that are shown. Waits while the topic is read anew."""
+        """Return the consumer that feeds the visible rows, waiting while the topic is being reloaded."""
         await self._wait_for(lambda: is_current(self._core), None)
         assert self._core is not None, "waited for"
         return self._core
 
     async def _wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:
-        """Wait until the condition holds; False: it did not within ``timeout`` seconds."""
+        """Wait until the condition holds. Return False if ``timeout`` seconds pass first."""
         deadline = Deadline(timeout, asyncio.get_running_loop().time)
         while True:
             self._check()
@@ -265,7 +274,7 @@ class TableFollower:
 
 
 def is_current(core: ConsumerCore | None) -> TypeGuard[ConsumerCore]:
-    """Whether there is a consumer, and its topic is not known to be deleted."""
+    """Return whether the consumer exists and its topic is not known to be deleted."""
     if core is None:
         return False
     first = next(iter(core.assignment.partitions.values()), None)
@@ -273,12 +282,12 @@ def is_current(core: ConsumerCore | None) -> TypeGuard[ConsumerCore]:
 
 
 def has_reached(core: ConsumerCore, ends: Mapping[TopicPartition, int]) -> bool:
-    """Whether everything below these offsets was taken."""
+    """Return whether the consumer has read all records below these offsets."""
     return all(position_of(core, name) >= end for name, end in ends.items())
 
 
 def position_of(core: ConsumerCore, name: TopicPartition) -> int:
-    """The offset of the partition's next record; -1 if it is not known yet."""
+    """Return the offset of the partition's next record, or -1 if it is not known yet."""
     each = core.assignment.partitions.get(name)
     position = None if each is None else each.position
     return -1 if position is None else position

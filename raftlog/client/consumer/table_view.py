@@ -1,7 +1,7 @@
-"""A table as its user sees it: a read-only mapping of key to newest value.
+"""The user-facing view of a table: a read-only mapping from each key to its newest value.
 
-Keys and values are stored as the bytes of the log, and deserialised when somebody looks at them. So a table
-loads quickly and its size is known, and a user who changes a value that he got changes nothing in the table.
+Keys and values are stored as raw bytes, and deserialised on each access. A table therefore loads quickly and
+has a known size, and mutating a returned value does not change the table.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from raftlog.errors import ConfigError, DeserializationError
 from raftlog.serde import Deserializer, Serde, deserializer_of
 
 Rows = dict[bytes, bytes]
-"""Key -> newest value."""
+"""The newest value of each key, both as raw bytes."""
 
 
 class Format:
-    """How the keys and values of a table become bytes, and objects again.
+    """Converts a table's keys and values between objects and bytes.
 
     Args:
-        topic: its name, for errors.
-        value_deserializer: see ``raftlog.serde``; None: values are bytes.
-        key_serde: an object with ``serialize`` and ``deserialize``, such as ``raftlog.serde.string``; None:
-            keys are bytes.
+        topic: The topic's name, for error messages.
+        value_deserializer: See ``raftlog.serde``. If it is None, values are bytes.
+        key_serde: An object with ``serialize`` and ``deserialize``, such as ``raftlog.serde.string``. If it
+            is None, keys are bytes.
 
     Raises:
-        ConfigError: one of them is something else.
+        ConfigError: ``value_deserializer`` or ``key_serde`` is invalid.
     """
 
     def __init__(self, topic: str, value_deserializer: Any, key_serde: Serde[Any] | None) -> None:
@@ -43,7 +43,7 @@ class Format:
         self._key_serde = key_serde
 
     def encode_key(self, key: Any) -> bytes:
-        """The key's bytes. ConfigError: it is not bytes, and there is no ``key_serde``."""
+        """Serialize a key. Raise ConfigError if it is not bytes and there is no ``key_serde``."""
         if self._key_serde is not None:
             return self._key_serde.serialize(key)
         if type(key) is not bytes:
@@ -54,18 +54,18 @@ class Format:
         return key
 
     def decode_key(self, key: bytes) -> Any:
-        """The key that has these bytes. DeserializationError: ``deserialize`` has raised."""
+        """Deserialize a key. Raise DeserializationError if the key serde fails."""
         return key if self._key_serde is None else self._decode(self._key_serde.deserialize, key, key, "key")
 
     def decode_value(self, key: bytes, value: bytes) -> Any:
-        """The value that has these bytes. DeserializationError: the deserializer has raised."""
+        """Deserialize a value. Raise DeserializationError if the deserializer fails."""
         deserialize = self._deserialize_value
         return value if deserialize is None else self._decode(deserialize, value, key, "value")
 
     def _decode(self, deserialize: Callable[[bytes], Any], data: bytes, key: bytes, what: str) -> Any:
         try:
             return deserialize(data)
-        except Exception as error:  # user code: whatever it raises is about this one record
+        except Exception as error:  # user code: any exception concerns only this record
             raise DeserializationError(
                 f"cannot deserialise the {what} of key {key!r} in table {self.topic!r}: {error!r}",
                 topic=self.topic,
@@ -80,7 +80,7 @@ class TableView(Mapping[Any, Any]):
     @property
     @abstractmethod
     def _rows(self) -> Rows:
-        """The present rows."""
+        """The table's current rows."""
 
     def __getitem__(self, key: Any) -> Any:
         encoded = self._format.encode_key(key)
@@ -96,30 +96,33 @@ class TableView(Mapping[Any, Any]):
         return len(self._rows)
 
     def __iter__(self) -> Iterator[Any]:
-        # another thread may change the rows: making a list of the keys is one step for it
+        # Another thread may change the rows, so copy the keys first, which is atomic.
         return map(self._format.decode_key, list(self._rows))
 
     def items(self) -> ItemsView[Any, Any]:
-        """All keys and values at this moment."""
+        """Return a snapshot of all keys and values."""
         return _Items(self.snapshot())
 
     def values(self) -> ValuesView[Any]:
-        """All values at this moment."""
+        """Return a snapshot of all values."""
         return _Values(self.snapshot())
 
     def snapshot(self) -> Snapshot:
-        """What the table holds at this moment, as a mapping that does not change any more. It shares keys and
-        values with the table, so it takes little memory as long as few of them change."""
+        """Return the table's current contents as an immutable mapping.
+
+        The snapshot shares its keys and values with the table, so it takes little memory as long as few of
+        them change.
+        """
         return Snapshot(self._format, self._rows.copy())
 
     def memory_usage(self) -> int:
-        """How many bytes of memory the keys and values take in this process. Looks at each of them."""
+        """Return the bytes of memory that the keys and values take in this process. This scans all rows."""
         rows = self._rows.copy()
         return sys.getsizeof(rows) + sum(map(sys.getsizeof, rows)) + sum(map(sys.getsizeof, rows.values()))
 
 
 class Snapshot(TableView):
-    """What a table held at one moment. Made by :meth:`raftlog.Table.snapshot`."""
+    """The contents of a table at one moment. Created by :meth:`raftlog.Table.snapshot`."""
 
     def __init__(self, shape: Format, rows: Rows) -> None:
         self._format = shape
@@ -130,7 +133,7 @@ class Snapshot(TableView):
         return self._kept
 
     def snapshot(self) -> Snapshot:
-        """This mapping."""
+        """Return this snapshot itself, because it never changes."""
         return self
 
     def __repr__(self) -> str:

@@ -1,8 +1,11 @@
-"""The core of both producers, ``raftlog.Producer`` and ``raftlog.aio.Producer``: batches, the requests that
-carry them, idempotence and transactions. It runs on the client's event loop; only ``send`` and ``send_batch``
-run on the caller's thread.
+"""The core that ``raftlog.Producer`` and ``raftlog.aio.Producer`` share: batching, produce requests,
+idempotence and transactions.
 
-Begin with ``core`` (what ``send`` does), then follow a record: ``accumulator`` (batches), ``sender`` (when a
-batch is sent and sent again), ``inflight_window`` (idempotence), ``delivery`` (the result). Transactions are
-in ``transaction_manager``.
+The core runs on the client's event loop. Only ``send`` and ``send_batch`` run on the caller's thread.
+
+Start reading at ``core`` (what ``send`` does), then follow a record through ``accumulator`` (batching),
+``sender`` (sending and retrying), ``inflight_window`` (idempotence) and ``delivery`` (the result).
+Transactions are in ``transaction_manager``.
+
+A batch is *resolved* once it has been acknowledged or has failed permanently.
 """

@@ -2,12 +2,12 @@
 
 ::
 
-    send()  ->  inbox  ->  open batch  ->  ready (full or flushed)  ->  in-flight window  ->  settled
-                               \\____ linger_ms are over, or somebody waits ____/
+    send()  ->  inbox  ->  open batch  ->  ready (full or flushed)  ->  in-flight window  ->  resolved
+                               \\____ linger_ms expires, or a caller waits ____/
 
-A batch is *settled* when it is acknowledged or has failed. A thread that calls ``send`` only puts its record
-into the inbox (``client.cluster.inbox`` says why). Everything else belongs to the event loop, which begins
-each turn by moving records from the inbox into batches.
+A batch is *resolved* once it has been acknowledged or has failed. A thread that calls ``send`` only puts its
+record into the inbox (``client.cluster.inbox`` explains why). Everything else belongs to the event loop. Each
+pass of the sender (a *turn*) begins by moving records from the inbox into batches.
 """
 
 from __future__ import annotations
@@ -32,20 +32,23 @@ if TYPE_CHECKING:
     from raftlog.client.producer.core import Route
 
 RECORD_OVERHEAD: Final = 24
-"""Bytes that a record takes in a batch beside its key, value and headers."""
+"""The bytes that a record takes in a batch in addition to its key, value and headers."""
 ARRIVALS_MAX: Final = 10_000
-"""Records that one turn of the loop puts into batches; the loop has others to serve."""
+"""The maximum number of records moved into batches per event loop iteration, so that other tasks are not
+starved.
+"""
 
 
 class Accumulator:
-    """The producer's buffer.
+    """The producer's buffer, which collects records into per-partition batches.
 
     Args:
-        loop: the event loop that fills, sends and completes batches.
-        buffer_bytes: limit for all records that are not settled.
-        batch_bytes: once so many bytes are in the inbox, the loop is woken even if its next turn is due
-            anyway.
-        wake: makes the loop call :meth:`begin_turn`. Any thread calls it, about once per turn.
+        loop: The event loop that fills, sends and completes batches.
+        buffer_bytes: The size limit for all records that are not yet acknowledged or failed.
+        batch_bytes: Once the inbox holds this many bytes, the loop is woken without waiting for the linger
+            timer.
+        wake: Makes the loop call :meth:`begin_turn`. It is called from any thread, about once per sender
+            pass.
     """
 
     def __init__(
@@ -63,23 +66,27 @@ class Accumulator:
         self._arrive = self.inbox.arrivals.append
         self._gate = Gate()
         self._announced = 0
-        """Bytes of the records in the inbox. Any thread adds to it. An interrupted thread may have added the
-        bytes of a record that never arrived, so the loop sets this to 0 whenever the inbox is empty."""
+        """The size of the records in the inbox. Any thread may add to this count. An interrupted thread may
+        have counted a record that never arrived, so the loop resets the count to 0 whenever the inbox is
+        empty.
+        """
         self._held = 0
-        """Bytes of the records in batches."""
+        """The size of the records that have been moved into batches."""
         self._in_turn = False
         self._changed: list[PartitionQueue] = []
         self._arrived: list[ProducerBatch] = []
         self._unsettled: dict[ProducerBatch, None] = {}
         self.expected: dict[Completion, None] = {}
-        """Placeholders of records whose topic is still being looked up; see ``callback_sends``."""
+        """Placeholders for records whose topic is still being looked up. See ``callback_sends``."""
         self._lingering: dict[ProducerBatch, None] = {}
-        """Open batches that may wait for more records, because nobody waits for room in the buffer."""
+        """The open batches that are still waiting for more records. They are sent early if a caller needs
+        buffer space.
+        """
         self._room_wanted = Waiters()
 
     @property
     def used(self) -> int:
-        """Bytes of the records that are not settled."""
+        """The size of all records that are not yet acknowledged or failed."""
         return self._announced + self._held
 
     # -- any thread ------------------------------------------------------------------------------------------
@@ -93,17 +100,18 @@ class Accumulator:
         headers: Pairs,
         size: int,
     ) -> Delivery | None:
-        """Add one record whose parts were checked.
+        """Add one validated record to the inbox.
 
         Args:
-            where: the partition's queue, or the topic's route, which chooses a partition.
-            size: how many bytes of the buffer the record takes.
+            where: The partition's queue, or the topic's route if any partition will do.
+            size: The number of bytes that the record takes in the buffer.
 
         Returns:
-            None if the buffer has no room; the record was not added.
+            The record's Delivery, or None if the buffer is full and the record was not added.
 
         Raises:
-            RaftlogError: the producer accepts no records: it is closed, or has no open transaction.
+            RaftlogError: The producer does not accept records, because it is closed or has no open
+                transaction.
         """
         gate = self._gate
         if gate.refusal is not None:
@@ -128,7 +136,7 @@ class Accumulator:
         return delivery
 
     def add_batch(self, queue: PartitionQueue, unsealed: UnsealedBatch) -> ProducerBatch | None:
-        """Add an encoded batch behind the buffered records; None if there is no room."""
+        """Add an encoded batch after the buffered records. Return None if the buffer is full."""
         gate, size = self._gate, unsealed.size
         if gate.refusal is not None:
             raise gate.refusal()
@@ -148,21 +156,24 @@ class Accumulator:
         return batch
 
     def when_room(self, callback: Call) -> Call:
-        """Call ``callback`` once, on the loop, when the buffer may have room again. Open batches are sent
-        without waiting for more records, because they occupy the room. Returns what takes the callback
-        back."""
+        """Call ``callback`` once, on the loop, when the buffer may have room again.
+
+        Open batches are sent without waiting for more records, to free their space. Return a function that
+        unregisters the callback.
+        """
         waiting: list[Call] = []
         self.inbox.put(lambda: waiting.append(self._wait_for_room(callback)))
         return partial(self._take_back, waiting)
 
     def when_flushed(self, batches: list[Completion], callback: Call) -> Call:
-        """Send everything that is buffered now, and call ``callback`` on the loop when all of it is settled.
+        """Send everything that is buffered now, and call ``callback`` on the loop once all of it is
+        acknowledged or has failed.
 
         Args:
-            batches: the batches that are waited for are appended to it.
+            batches: An output list, to which the awaited batches are appended.
 
         Returns:
-            What takes the callback back.
+            A function that unregisters the callback.
         """
         waiting: list[Call] = []
 
@@ -175,25 +186,31 @@ class Accumulator:
         return partial(self._take_back, waiting)
 
     def _take_back(self, waiting: list[Call]) -> None:
-        """Call what is in the list once the loop has put it there."""
+        """Run the unregister functions in ``waiting`` on the loop, after the loop has added them to the
+        list.
+        """
 
         def take_back() -> None:
             for each in waiting:
                 each()
 
-        with contextlib.suppress(Closed):  # the loop has ended, and calls nobody
+        with contextlib.suppress(Closed):  # the loop has ended, so no callback will run
             self.inbox.put(take_back)
 
     def hurry(self, batch: ProducerBatch) -> None:
-        """Send this open batch as soon as nothing of its partition is in flight, because somebody waits for
-        it."""
+        """Skip an open batch's linger time, because a caller is waiting for it.
+
+        The batch is sent as soon as its partition has nothing in flight.
+        """
         if self.inbox.is_current():
             self._hurry(batch)
         elif not batch.closed and not batch.hurried:
             self.inbox.put(partial(self._hurry, batch))
 
     def _check_taken(self, arrived: Delivery | ProducerBatch) -> None:
-        """The gate was replaced while this was added: if it came too late, raise the reason."""
+        """Raise the rejection error if this record or batch arrived just after the producer stopped accepting
+        records.
+        """
         self.inbox.wait_until_taken()
         batch = arrived._batch if isinstance(arrived, Delivery) else arrived
         if isinstance(batch, Completion) and batch.refused and batch.error is not None:
@@ -202,8 +219,7 @@ class Accumulator:
     # -- the loop --------------------------------------------------------------------------------------------
 
     def begin_turn(self) -> tuple[list[ProducerBatch], list[PartitionQueue]]:
-        """Begin a turn of the loop: return the batches that are new since the last one, and the queues that
-        have changed."""
+        """Start a pass of the sender by draining the inbox. Return the new batches and the changed queues."""
         inbox = self.inbox
         inbox.turn += 1
         self._in_turn = True
@@ -218,17 +234,17 @@ class Accumulator:
         return arrived, changed
 
     def close_open_batches(self) -> list[ProducerBatch]:
-        """Close all open batches, so that they are sent now; return all batches that are not settled."""
+        """Close all open batches so that they are sent now, and return all unresolved batches."""
         self._take_all()
         return self._close_all()
 
     def unsettled(self) -> list[ProducerBatch]:
-        """Return all batches that are not settled, the oldest first."""
+        """Return all batches that are not yet acknowledged or failed, oldest first."""
         self._take_all()
         return list(self._unsettled)
 
     def count_unsettled(self) -> int:
-        """Count the records that are not settled."""
+        """Count the records that are not yet acknowledged or failed."""
         count = sum(late.count for late in self.expected)
         for arrival in self.inbox.arrivals:
             if isinstance(arrival, ProducerBatch):
@@ -240,16 +256,17 @@ class Accumulator:
         return count
 
     def refuse_records(self, refusal: Callable[[], RaftlogError]) -> list[ProducerBatch]:
-        """Accept no more records, and send everything that is buffered now.
+        """Stop accepting records, and send everything that is buffered now.
 
         Args:
-            refusal: makes the error that ``append`` raises from now on.
+            refusal: Builds the error that ``append`` raises from now on.
 
         Returns:
-            All batches that are not settled.
+            All batches that are not yet acknowledged or failed.
         """
         before, self._gate = self._gate, Gate(refusal)
-        # a thread that still finds the old gate after adding a record has added it before the line above
+        # A thread that still sees the old gate after adding its record must have added it before the line
+        # above, so the record is accepted here.
         self._take(len(self.inbox.arrivals), before)
         batches = self._close_all()
         self._room_wanted.wake()
@@ -260,12 +277,13 @@ class Accumulator:
         self._gate = Gate()
 
     def close(self) -> None:
-        """Accept no more records, ever."""
+        """Stop accepting records permanently."""
         self.refuse_records(closed)
 
     def next_batch(self, queue: PartitionQueue, now: float) -> ProducerBatch | None:
-        """Return the next batch to send for the first time: a ready one, or the open one if it need not wait
-        for more records."""
+        """Return the next new batch to send: a ready one, or the open one if it need not linger any
+        longer.
+        """
         if queue.ready:
             return queue.ready.popleft()
         batch = queue.open
@@ -277,7 +295,7 @@ class Accumulator:
         return queue.ready.popleft()
 
     def put_back(self, queue: PartitionQueue, batches: Sequence[ProducerBatch]) -> None:
-        """Put batches back in front of the queue, to be sent as if for the first time."""
+        """Put batches back at the front of the queue, to be sent as new batches."""
         queue.ready.extendleft(reversed(batches))
 
     def remove_expired(self, queue: PartitionQueue, now: float) -> list[ProducerBatch]:
@@ -298,7 +316,7 @@ class Accumulator:
         return removed
 
     def release(self, batch: ProducerBatch) -> None:
-        """Free the bytes of a settled batch."""
+        """Free the buffer space of a batch that was acknowledged or has failed."""
         batch.builder = batch.unsealed = None
         batch.encoded = ()
         self._held -= batch.bytes
@@ -313,10 +331,12 @@ class Accumulator:
         self._take(len(self.inbox.arrivals), self._gate)
 
     def _take(self, count: int, gate: Gate) -> None:
-        """Move ``count`` arrivals from the inbox into batches; refuse those that came through another gate.
+        """Move ``count`` items from the inbox into batches, rejecting those that were added under a different
+        gate.
 
-        Counts and bytes of records that go to the same place are updated once, at the end of their run. Keys
-        spread records over all partitions, so most runs may be of one record.
+        For speed, the counts and sizes of consecutive records with the same destination are updated once, at
+        the end of their run. Keys spread records over all partitions, so most runs may consist of a single
+        record.
         """
         arrivals = self.inbox.arrivals
         now = self._gate
@@ -327,7 +347,7 @@ class Accumulator:
         for _ in range(count):
             try:
                 arrival = arrivals.popleft()
-            except IndexError:  # a function that was called here has emptied the inbox
+            except IndexError:  # a function called below may have drained the inbox re-entrantly
                 break
             if type(arrival) is tuple:
                 delivery, came_through, where, timestamp_ms, key, value, headers, size = arrival
@@ -343,7 +363,7 @@ class Accumulator:
                                 index, taken = builder.count, 0
                     if to is not None and append(index, timestamp_ms, key, value, headers) is not None:
                         delivery._index = index
-                        delivery._batch = batch  # last: other threads read the index once they see the batch
+                        delivery._batch = batch  # set last: other threads read the index once they see this
                         index += 1
                         taken += size
                         continue
@@ -375,8 +395,9 @@ class Accumulator:
             self._announced = 0
 
     def _end_run(self, batch: ProducerBatch, count: int, taken: int) -> None:
-        """Update the accounts: the batch holds ``count`` records, the last of which brought ``taken``
-        bytes."""
+        """Update the counters after a run of appends: the batch now holds ``count`` records and grew by
+        ``taken`` bytes.
+        """
         assert batch.builder is not None, "an open batch is not encoded"
         batch.builder.count = count
         batch.bytes += taken
@@ -391,8 +412,10 @@ class Accumulator:
         value: bytes | None,
         headers: Pairs,
     ) -> tuple[ProducerBatch, int]:
-        """Put a record into the open batch, or into a new one if that is full. If the record may go to any
-        partition, a full batch moves it to the partitioner's next choice."""
+        """Append a record to the open batch, or to a new batch if that one is full.
+
+        If the record may go to any partition, a full batch redirects it to the partitioner's next choice.
+        """
         record = timestamp_ms, key, value, headers
         queue = where if isinstance(where, PartitionQueue) else where.next_queue()
         waited = queue.open is None
@@ -438,7 +461,7 @@ class Accumulator:
         self._change(queue)
 
     def _refuse(self, late: Completion) -> None:
-        """Fail a record or batch that was added while the gate was being closed."""
+        """Fail a record or batch that was added just as the producer stopped accepting records."""
         late.refused = True
         refusal = self._gate.refusal
         late.complete(
@@ -500,5 +523,5 @@ class Accumulator:
 
 
 def closed() -> RaftlogError:
-    """Make the error of a producer that is used after it was closed."""
+    """Build the error for using a producer after it was closed."""
     return Closed("the producer is closed")

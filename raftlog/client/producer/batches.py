@@ -24,14 +24,17 @@ NO_SEQUENCE: Final = -1
 
 
 class Gate:
-    """Whether the producer accepts records. Each change makes a new gate, so a record that came through an
-    old gate is recognised as too late."""
+    """Represents one period during which the producer accepts or rejects records.
+
+    Each change creates a new gate, so a record that carries an old gate is recognised as having arrived too
+    late.
+    """
 
     __slots__ = ("refusal",)
 
     def __init__(self, refusal: Callable[[], RaftlogError] | None = None) -> None:
         self.refusal = refusal
-        """Makes the error that ``send`` raises; None: records are accepted."""
+        """Builds the error that ``send`` raises. It is None while records are accepted."""
 
 
 class ProducerBatch(Completion):
@@ -66,29 +69,32 @@ class ProducerBatch(Completion):
         """Collects the records while the batch is open."""
         self.unsealed: UnsealedBatch | None = None
         self.encoded: tuple[Buffer, ...] = ()
-        """The bytes to send, in pieces."""
+        """The encoded batch, as a sequence of buffers to send."""
         self.bytes = 0
-        """How much of the producer's buffer the batch takes."""
+        """The number of bytes that the batch takes in the producer's buffer."""
         self.gate: Gate | None = None
-        """The gate through which it came, if ``send_batch`` made it."""
+        """The gate that was current when ``send_batch`` added this batch. It is None for batches built from
+        single records.
+        """
         self.closed = False
-        """No more records are added."""
+        """True once no more records can be added to the batch."""
         self.hurried = False
-        """Somebody waits for it, so it does not wait for more records."""
+        """True if the batch should skip its linger time, usually because a caller is waiting for it."""
         self.waited = False
-        """Its first record may have come right after the loop's turn before this one, so linger counts from
-        then."""
+        """True if the first record may have waited in the inbox since the sender's previous pass. The linger
+        time then counts from that pass.
+        """
         self.linger_until = inf
         self.deadline = inf
         self.identity: Identity | None = None
         self.sequence = NO_SEQUENCE
         self.order = 0
-        """Its number among the batches that were sent to the partition."""
+        """The batch's position in the order of batches sent to its partition."""
         self.attempt = 0
-        """How often it was sent. A response to an earlier attempt is stale."""
+        """The number of the current send attempt. A response to an earlier attempt is stale."""
         self.sent_at = 0.0
         self.in_doubt = False
-        """It may have been written: it was sent, and no response said that it was not written."""
+        """True if the batch may have been written: it was sent, and no response has ruled that out."""
         self.doubt_before = False
         """The value of ``in_doubt`` before the last attempt."""
         self.last_error: BaseException | None = None
@@ -112,18 +118,18 @@ class ProducerBatch(Completion):
             self.encoded = self.unsealed.seal(*identity, sequence, transactional)
 
     def move(self, queue: PartitionQueue) -> None:
-        """Belong to another partition, in which it was never written."""
+        """Reassign the batch to another partition, and reset its sequence state."""
         self.queue = queue
         self.identity, self.sequence = None, NO_SEQUENCE
         self.in_doubt = self.doubt_before = False
 
     def sequence_after(self) -> int:
-        """Return the sequence of the partition's next batch."""
+        """Return the sequence number of the partition's next batch."""
         return (self.sequence + self.count) % SEQUENCE_MODULUS
 
 
 class PartitionQueue:
-    """All batches of one partition that are not settled. Used on the loop only."""
+    """All batches of one partition that are not yet acknowledged or failed. Used only on the event loop."""
 
     __slots__ = (
         "batch_bytes",
@@ -155,24 +161,26 @@ class PartitionQueue:
         self.topic = topic
         self.partitioner = partitioner
         self.batch_bytes = batch_bytes
-        """Size of the batches that collect the records of ``send``."""
+        """The maximum size of the batches that collect records from ``send``."""
         self.bulk_bytes = bulk_bytes
-        """Size of the batches that ``send_batch`` makes."""
+        """The maximum size of the batches that ``send_batch`` builds."""
         self.target: ProducePartition | None = None
         self.connection: RpcConnection | None = None
-        """The connection on which everything in flight was sent."""
+        """The connection on which all in-flight batches were sent."""
         self.waiting = False
-        """The queue waits for a leader, an identity or the end of a pause, and sends nothing."""
+        """True while the queue sends nothing because it is waiting for a leader, a producer id or a
+        backoff.
+        """
         self.pause_until = 0.0
         self.failures = 0
-        """How often sending has failed since the last acknowledgement."""
+        """The number of failed sends since the last acknowledgement."""
         self.open: ProducerBatch | None = None
         self.ready: deque[ProducerBatch] = deque()
         self.window: InflightWindow[ProducerBatch] = InflightWindow(window_size)
         self.dirty = False
-        """It has changed since the loop's last turn."""
+        """True if the queue has changed since the sender last examined it."""
 
     def is_empty(self) -> bool:
-        """Whether every record is settled."""
+        """Return whether every record has been acknowledged or has failed."""
         window = self.window
         return not (window.in_flight or window.retry or self.ready or self.open is not None)

@@ -1,7 +1,7 @@
-"""Sends from callbacks to topics that the producer does not know yet.
+"""Defers sends that a delivery callback makes to a topic which the producer has not loaded yet.
 
-A callback runs on the event loop and cannot wait there until the topic's metadata has arrived. So it gets a
-delivery at once, and the records are buffered when the topic is known.
+A callback runs on the event loop, and cannot block there until the topic's metadata arrives. It therefore
+gets a Delivery immediately, and the records are buffered once the topic is loaded.
 """
 
 from __future__ import annotations
@@ -20,22 +20,24 @@ if TYPE_CHECKING:
     from raftlog.client.producer.core import EncodedBatch, Pending, ProducerCore
 
 Work: TypeAlias = Callable[[Completion], Awaitable[None]]
-"""Buffers the records that a placeholder stands for. If it is cancelled, it is called again and continues."""
+"""A coroutine function that buffers the records of a deferred send. If it is cancelled, it is called again
+and resumes.
+"""
 
 
 class DeferredSends:
-    """The deferred sends of one producer. Used on the loop only.
+    """The sends of one producer that are waiting for topic metadata. Used only on the event loop.
 
     Args:
-        core: the producer's core.
-        keep_running: see :meth:`raftlog.client.cluster.cluster_client.ClusterClient.keep_running`.
+        core: The producer's core.
+        keep_running: See :meth:`raftlog.client.cluster.cluster_client.ClusterClient.keep_running`.
     """
 
     def __init__(self, core: ProducerCore, keep_running: Callable[[Callable[[], Any]], None]) -> None:
         self._core = core
         self._keep_running = keep_running
         self._waiting: dict[str, list[tuple[Work, Completion]]] = {}
-        """By topic, in the order of the calls."""
+        """The deferred sends of each topic, in call order."""
 
     def send(self, pending: Pending) -> Delivery:
         """Buffer a record as soon as its topic is known."""
@@ -43,8 +45,10 @@ class DeferredSends:
         return Delivery(late, 0, pending.arguments[-1])
 
     def send_batch(self, topic: str, values: Any, keys: Any, *how: Any) -> BatchDelivery:
-        """Do the same for a ``send_batch``. The delivery also reports errors that ``send_batch`` would
-        raise."""
+        """Buffer the records of a ``send_batch`` as soon as their topic is known.
+
+        Errors that ``send_batch`` would raise are reported through the returned delivery instead.
+        """
         batches = _Batches(self._core, topic, (_own(values), _own(keys), *how))
         late = self._put(topic, len(values) if isinstance(values, Sized) else 1, batches.send)
         batches.delivery = BatchDelivery([late])
@@ -78,7 +82,7 @@ class DeferredSends:
                 self._core.complete_deferred(late, error)
             waiting.pop(0)
         del self._waiting[topic]
-        core.accumulator.close_open_batches()  # they have waited already, and a flush may wait for them
+        core.accumulator.close_open_batches()  # skip linger: these records have already waited
 
     async def _send(self, pending: Pending, late: Completion) -> None:
         core = self._core
@@ -99,7 +103,7 @@ class DeferredSends:
 
 
 class _Batches:
-    """The batches of one ``send_batch``."""
+    """The progress of one deferred ``send_batch`` call."""
 
     def __init__(self, core: ProducerCore, topic: str, arguments: tuple[Any, ...]) -> None:
         self._core = core
@@ -111,7 +115,7 @@ class _Batches:
         self.delivery: BatchDelivery
 
     async def send(self, late: Completion) -> None:
-        """See :data:`Work`."""
+        """Encode and buffer the batches, resuming where a cancelled call stopped. See :data:`Work`."""
         core = self._core
         try:
             if self._encoded is None:
@@ -129,6 +133,8 @@ class _Batches:
 
 
 def _own(given: Any) -> Any:
-    """Copy what the user may change before it is sent. Arrow's columns are immutable."""
+    """Copy a collection that the user could modify before it is sent. Arrow columns are immutable and need no
+    copy.
+    """
     is_fixed = type(given).__module__.partition(".")[0] == "pyarrow"
     return copy.copy(given) if isinstance(given, Sized) and not is_fixed else given

@@ -1,7 +1,8 @@
-"""The producer's core: checks, serialises and partitions records, and passes them to the accumulator.
+"""The producer's core, which validates, serialises and partitions records, and passes them to the
+accumulator.
 
-It never blocks. If a record cannot be buffered at once, ``send`` returns a :class:`Pending` that says why,
-and the caller, the blocking or the asynchronous producer, waits in its own way and calls ``resume``.
+The core never blocks. If a record cannot be buffered immediately, ``send`` returns a :class:`Pending` that
+says why. The blocking or asyncio producer then waits in its own way, and calls ``resume``.
 """
 
 from __future__ import annotations
@@ -64,13 +65,15 @@ log = logging.getLogger("raftlog.client")
 
 FAILURES_LISTED_MAX: Final = 100
 BULK_BYTES: Final = 1024 * 1024
-"""Size of the batches that ``send_batch`` makes, before compression, unless ``batch_bytes`` is set. Nobody
-waits for a single record of them, and one such batch costs brokers half as much as four smaller ones."""
+"""The uncompressed size of the batches that ``send_batch`` builds, unless ``batch_bytes`` is set. Large
+batches suit bulk sends: no caller waits for an individual record, and one such batch costs brokers half as
+much as four smaller ones.
+"""
 DEFAULT_MESSAGE_BYTES_MAX: Final[int] = TopicConfig.model_fields["max_message_bytes"].default
 
 
 class Route:
-    """A topic as the producer needs it: its limits, its partitioner and its partitions' queues."""
+    """The producer's state for one topic: its size limits, its partitioner and its partitions' queues."""
 
     __slots__ = (
         "__weakref__",
@@ -91,7 +94,7 @@ class Route:
     ) -> None:
         self.topic = topic
         self.first = topic.partitions[0]
-        """When a topic is deleted, all of its partitions are; so it is enough to look at the first."""
+        """The topic's first partition. Checking it is enough to detect that the topic was deleted."""
         self.partitioner = partitioner
         self.queues: dict[int, PartitionQueue] = {}
         self._config = config
@@ -100,7 +103,7 @@ class Route:
         topic.config_users.add(self)
 
     def config_changed(self) -> None:
-        """Take the limits from the topic's settings, and whether each record needs a key."""
+        """Update the size limits, and whether records need keys, from the topic's settings."""
         self.needs_keys = is_compacted(self.topic.config)
         topic_max = int(self.topic.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES_MAX))
         self.bytes_max = min(topic_max, self._config.buffer_bytes)
@@ -111,10 +114,10 @@ class Route:
             queue.bulk_bytes = self.bulk_bytes
 
     def queue(self, index: int) -> PartitionQueue:
-        """Return the queue of a partition. Any thread may call this.
+        """Return the queue of a partition. Thread-safe.
 
         Raises:
-            UnknownPartition: there is no such partition.
+            UnknownPartition: The partition does not exist.
         """
         view = partition_of(self.topic, index)
         queue = self.queues.get(view.index)
@@ -131,12 +134,13 @@ class Route:
         return queue
 
     def next_queue(self) -> PartitionQueue:
-        """Return the queue of the partition that is chosen for a record without a key; another one once that
-        partition's batch is full."""
+        """Return the queue for a record without a key. The choice moves on once that partition's batch is
+        full.
+        """
         return self.queue(self.partitioner.partition(None, len(self.topic.partitions)))
 
     def too_large(self, size: int) -> RecordTooLarge:
-        """Make the error for a record or batch of ``size`` bytes."""
+        """Build the error for an oversized record or batch of ``size`` bytes."""
         if self.bytes_max == self._config.buffer_bytes:
             return RecordTooLarge(
                 f"a record of {size} bytes for topic {self.topic.name!r} is larger than this producer's "
@@ -148,15 +152,16 @@ class Route:
 
 
 class EncodedBatch(NamedTuple):
-    """A batch that ``send_batch`` has encoded and not buffered yet."""
+    """A batch that ``send_batch`` has encoded but not yet buffered."""
 
     queue: PartitionQueue
     batch: UnsealedBatch
 
 
 class Pending:
-    """A record that could not be buffered yet: the producer does not know its topic (``needs_topic``), or the
-    buffer is full."""
+    """A record that could not be buffered yet, because its topic is not loaded (``needs_topic``) or the
+    buffer is full.
+    """
 
     __slots__ = ("arguments", "needs_topic", "topic")
 
@@ -167,16 +172,16 @@ class Pending:
 
 
 class ProducerCore:
-    """One producer.
+    """The state and logic of one producer, shared by the blocking and the asyncio interface.
 
     Args:
-        cluster: the client of the cluster to write to.
-        config: the producer's settings.
-        loop: the event loop of ``cluster``; all I/O runs there.
-        call_soon: the loop's ``call_soon``, or its ``call_soon_threadsafe`` if other threads send.
+        cluster: The client of the cluster to write to.
+        config: The producer's settings.
+        loop: The event loop of ``cluster``, on which all I/O runs.
+        call_soon: The loop's ``call_soon``, or its ``call_soon_threadsafe`` if other threads send.
 
     Raises:
-        ConfigError: this release does not support a setting.
+        ConfigError: This release does not support one of the settings.
     """
 
     def __init__(
@@ -188,7 +193,9 @@ class ProducerCore:
     ) -> None:
         self.config = config
         self.has_owner = False
-        """Another handle uses it: nobody else can close it, nor is told to."""
+        """True if another handle, such as a queue, owns this producer. The user cannot close it, and so is
+        not warned about leaving it open.
+        """
         self._cluster = cluster
         self._random = cluster.runtime.random
         self._wall_ms = cluster.runtime.wall_ms
@@ -232,7 +239,9 @@ class ProducerCore:
         self.max_block_s = config.max_block_ms / 1000
         self.deferred_sends = DeferredSends(self, cluster.keep_running)
         self.is_awaited = False
-        """Closing the Log waits for this producer too, and reports its failures."""
+        """True if closing the Log waits for this producer and reports its failures, so that they need not be
+        logged.
+        """
         self._closing: asyncio.Task[None] | None = None
         cluster.producers[self] = None
 
@@ -248,14 +257,14 @@ class ProducerCore:
         timestamp_ms: int | None,
         checked: bool = False,
     ) -> Delivery | Pending:
-        """Check, serialise and buffer one record. Any thread may call this.
+        """Validate, serialise and buffer one record. Thread-safe.
 
         Args:
-            checked: the record was checked and serialised before.
+            checked: Whether the record has already been validated and serialised.
 
         Raises:
-            InvalidRecord, SerializationError, RecordTooLarge, InvalidTopic, UnknownPartition, Closed: nothing
-                was buffered.
+            InvalidRecord, SerializationError, RecordTooLarge, InvalidTopic, UnknownPartition, Closed: Nothing
+            was buffered.
         """
         pairs: Any = headers
         at: Any = timestamp_ms
@@ -284,7 +293,7 @@ class ProducerCore:
                     self._doubt(timestamp_ms)
         try:
             route = self._routes.get(topic)
-        except TypeError:  # not hashable, so not a name: load_topic refuses it
+        except TypeError:  # an unhashable topic is not a valid name, and load_topic rejects it
             route = None
         if route is None or route.first.deleted:
             return Pending(topic, True, (value, key, pairs, partition, at))
@@ -300,7 +309,7 @@ class ProducerCore:
         where: PartitionQueue | Route = route
         if partition is not None:
             where = route.queue(partition)
-        elif key is not None:  # the topic may just have got more partitions
+        elif key is not None:  # count the partitions each time, because the topic may have grown
             index = route.partitioner.partition(key, len(route.topic.partitions))
             where = route.queues.get(index) or route.queue(index)
         delivery = self._append(where, at, key, value, pairs, size)
@@ -312,7 +321,10 @@ class ProducerCore:
         return self.send(pending.topic, value, key, headers, partition, timestamp_ms, checked=True)
 
     def _doubt(self, timestamp_ms: int) -> None:
-        """Warn once of a time in another unit. It is not refused: programs copy other clients' records."""
+        """Warn once if a timestamp appears to be in the wrong unit.
+
+        The timestamp is not rejected, because programs may copy records from other clients unchanged.
+        """
         if not self._has_doubted and (doubt := doubt_moment(timestamp_ms)):
             self._has_doubted = True
             log.warning("timestamp_ms=%s; retention and lookups by time go by it", doubt)
@@ -335,7 +347,7 @@ class ProducerCore:
     def complete_deferred(
         self, late: Completion, error: BaseException | None, offset: int = NO_OFFSET
     ) -> None:
-        """Complete the placeholder of a deferred send: its records were delivered, or have failed."""
+        """Complete the placeholder of a deferred send, after its records were delivered or have failed."""
         late.complete(offset, error)
         if error is not None:
             self.sender.failed.add(late)
@@ -345,7 +357,7 @@ class ProducerCore:
     # -- whole batches ---------------------------------------------------------------------------------------
 
     def knows_topic(self, topic: str) -> bool:
-        """Whether :meth:`load_topic` has loaded this topic, and it still exists."""
+        """Return whether :meth:`load_topic` has loaded this topic, and the topic still exists."""
         route = self._routes.get(topic)
         if route is not None and route.first.deleted:
             self._routes.pop(topic, None)
@@ -360,18 +372,17 @@ class ProducerCore:
         partition: int | None,
         timestamp_ms: int | None,
     ) -> Iterator[EncodedBatch]:
-        """Encode lists or columns of records into batches, each when the caller asks for the next.
+        """Lazily encode lists or columns of records into batches.
 
-        With keys, each record goes to its key's partition. Without keys, one batch is filled for the
-        partition that the partitioner chooses, then one for its next choice. An iterator is read in pieces
-        that fit into the buffer.
+        With keys, each record goes to its key's partition. Without keys, each batch goes to the partitioner's
+        next choice. An iterator is read in chunks that fit into the buffer.
 
         Raises:
-            InvalidRecord, SerializationError, RecordTooLarge, UnknownPartition: no batch was made yet; only
-                an iterator can also fail later.
+            InvalidRecord, SerializationError, RecordTooLarge, UnknownPartition: Raised before the first batch
+            is built. Only an iterator input can also fail later.
         """
         route = self._routes[topic]
-        for name, given in (("values", values), ("keys", keys)):  # a serializer would take each letter
+        for name, given in (("values", values), ("keys", keys)):  # a string would be sent letter by letter
             if isinstance(given, (str, bytes, Mapping)) and given:
                 raise InvalidRecord(
                     f"{name} is one {type(given).__name__}, and not a list with an item for each record"
@@ -439,10 +450,10 @@ class ProducerCore:
     def encoded_elsewhere(
         self, topic: str, partition: int | None, encoded: bytes, records: int
     ) -> EncodedBatch:
-        """Prepare a batch that was encoded elsewhere, without a producer id.
+        """Prepare to send a batch that another process encoded without a producer id.
 
         Args:
-            partition: where it has to go; None leaves that to the partitioner.
+            partition: The target partition, or None to let the partitioner choose.
 
         Raises:
             UnknownPartition, RecordTooLarge, InvalidRecord.
@@ -461,7 +472,7 @@ class ProducerCore:
         return EncodedBatch(route.queue(chosen), batch)
 
     def buffer_batch(self, encoded: EncodedBatch) -> ProducerBatch | None:
-        """Pass a batch to the accumulator; None if the buffer has no room for it now."""
+        """Pass a batch to the accumulator. Return None if the buffer is full."""
         return self.accumulator.add_batch(*encoded)
 
     # -- topics ----------------------------------------------------------------------------------------------
@@ -481,8 +492,11 @@ class ProducerCore:
             self.sender.leave_deleted(name)
 
     def _find_heir(self, queue: PartitionQueue) -> PartitionQueue | None:
-        """See :data:`~raftlog.client.producer.sender.FindHeir`. Keys belong to the same partitions only if
-        there are as many."""
+        """Return the matching queue in the recreated topic, or None if that topic is not loaded yet.
+
+        The partition counts must be equal, because keys would otherwise map to different partitions. See
+        :data:`~raftlog.client.producer.sender.FindHeir`.
+        """
         name = queue.view.topic
         if not self.knows_topic(name):
             return None
@@ -499,18 +513,19 @@ class ProducerCore:
 
     @property
     def closed(self) -> bool:
-        """Whether it is closed, and nothing is in flight any more."""
+        """Whether the producer is closed and has nothing in flight."""
         return self.sender.stopped
 
     async def close(self, timeout: float | None) -> None:
-        """Accept no more records, deliver the buffered ones, and stop. An open transaction is aborted.
-        Several callers wait for the same close. Runs on the loop.
+        """Stop accepting records, deliver the buffered ones, and stop the producer. Runs on the loop.
+
+        An open transaction is aborted. Concurrent callers all wait for the same close.
 
         Args:
-            timeout: seconds; records that are not delivered by then are dropped.
+            timeout: The timeout in seconds. Records that are not delivered by then are dropped.
 
         Raises:
-            RequestTimeout: records were dropped.
+            RequestTimeout: Records were dropped.
         """
         loop = asyncio.get_running_loop()
         deadline = Deadline(timeout, loop.time)
@@ -533,7 +548,7 @@ class ProducerCore:
             batches = self.accumulator.refuse_records(closed)
             if batches and self.transactions is None:
                 await wait_until(partial(when_all_done, batches), None)
-        except asyncio.CancelledError:  # the loop ends; closing the connections continues this
+        except asyncio.CancelledError:  # the loop is shutting down; closing the client resumes this
             is_cut_off = True
             raise
         finally:
@@ -541,12 +556,12 @@ class ProducerCore:
                 self.stop()
 
     def stop(self) -> None:
-        """Drop what is not delivered. Runs on the loop."""
+        """Stop the producer, and drop all undelivered records. Runs on the loop."""
         self.sender.stop()
         self._cluster.producers.pop(self, None)
 
     async def leave(self, timeout: float | None = None) -> None:
-        """Close a producer that no user holds any more, and log its failures."""
+        """Close a producer that the user has abandoned, and log its failures."""
         try:
             await self.close(timeout)
             if self.transactions is None and not self.is_awaited:
@@ -555,23 +570,23 @@ class ProducerCore:
             log.error("a producer was not closed by its user, and failed: %s", error)
 
     async def end(self, timeout: float) -> None:
-        """Close a producer at the end of the process.
+        """Close the producer at process exit.
 
         Raises:
-            DeliveryFailed, RequestTimeout: records were dropped.
+            DeliveryFailed, RequestTimeout: Records were dropped.
         """
         await self.close(timeout)
         if self.transactions is None:
             self.raise_failures()
 
     def about(self) -> str:
-        """What the handles say in their ``repr``."""
+        """Return the transactional id and the topics as text, for the producer's ``repr``."""
         name = self.config.transactional_id
         sent_to = list(self._routes)
         return ("" if name is None else f" {name!r}") + (f" to {listed(sent_to)}" if sent_to else "")
 
     def leave_soon(self) -> None:
-        """Do :meth:`leave` in the background. Runs on the loop."""
+        """Run :meth:`leave` in the background. Must be called on the loop."""
         self._cluster.spawn(self.leave())
 
     def __del__(self) -> None:
@@ -593,8 +608,11 @@ class ProducerCore:
             )
 
     def raise_failures(self) -> None:
-        """Raise DeliveryFailed if records failed whose result nobody has asked for; each is reported once.
-        In a transaction that cannot commit, raise the reason."""
+        """Raise DeliveryFailed for failed records whose results were never checked. Each failure is reported
+        once.
+
+        In a transaction that can no longer commit, raise the reason instead.
+        """
         if self.transactions is not None:
             self.transactions.raise_failure()
         texts: list[str] = []
@@ -619,24 +637,24 @@ class ProducerCore:
 
     @property
     def transaction_manager(self) -> TransactionManager:
-        """The producer's transactions.
+        """The producer's transaction manager.
 
         Raises:
-            ConfigError: it has no transactional id.
+            ConfigError: The producer has no transactional id.
         """
         if self.transactions is None:
             raise ConfigError("transactions need a name: log.producer(transactional_id=…)")
         return self.transactions
 
     def buffer_full(self) -> BufferFull:
-        """Make the error of a ``send`` for which the buffer had no room in time."""
+        """Build the error for a ``send`` that timed out waiting for buffer space."""
         return BufferFull(
             f"the producer's buffer had no room within {self.max_block_s:g} s: "
             f"{about_size(self.accumulator.used)} of records are not acknowledged yet{self.sender.why_late()}"
         )
 
     def not_delivered(self, count: int, timeout: float | None) -> RequestTimeout:
-        """The error for records that are neither acknowledged nor failed after ``timeout`` seconds."""
+        """Build the error for records that are still in flight after ``timeout`` seconds."""
         return RequestTimeout(
             f"{count} records are still under way after {timeout:g} s{self.sender.why_late()}"
         )
@@ -656,12 +674,12 @@ def warn_of_dropped(producer: object, core: ProducerCore) -> None:
 
 
 def is_column(given: Any) -> bool:
-    """Whether this is an Arrow or numpy array; neither library is imported to find out."""
+    """Return whether the value is an Arrow or numpy array, without importing either library."""
     return type(given).__module__.partition(".")[0] in ("pyarrow", "numpy")
 
 
 def too_large(size: int, bytes_max: int, topic: str) -> RecordTooLarge:
-    """Make the error for a record of ``size`` bytes."""
+    """Build the error for a record that exceeds the topic's ``max_message_bytes``."""
     return RecordTooLarge(
         f"a record of {size} bytes, before compression, is larger than max_message_bytes={bytes_max} of "
         f"topic {topic!r}",

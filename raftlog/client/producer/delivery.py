@@ -1,8 +1,8 @@
-"""What ``send`` returns: a :class:`Delivery`, a small view of one record in a batch.
+"""The result of ``send``: a :class:`Delivery`, which is a lightweight view of one record in a batch.
 
-The batch completes once, for all of its records. A ``concurrent.futures.Future`` per record would cost 5.8
-us, more than everything else that is done for the record. A Delivery is three references, and whoever waits
-for it adds a callback to the batch.
+A batch completes once, for all of its records. A ``concurrent.futures.Future`` per record would cost 5.8 us,
+more than all other work for the record. A Delivery holds just three references, and waiting for it adds a
+callback to the batch.
 """
 
 from __future__ import annotations
@@ -35,18 +35,20 @@ log = logging.getLogger("raftlog.client")
 
 NO_OFFSET: Final = -1
 FAILED_KEPT_MIN: Final = 32
-"""So many failed batches are kept before any is dropped."""
+"""The list of failed batches is pruned only once it has this many entries."""
 
 ref_factory: Callable[[Completion, int, int], Any] | None = None
-"""Makes ``Delivery.ref`` from (batch, index, timestamp_ms); ``raftlog.actors.promises`` sets it."""
+"""Creates ``Delivery.ref`` from (batch, index, timestamp_ms). ``raftlog.actors.promises`` installs this
+function.
+"""
 
 
 class Completion:
     """The future result of a batch.
 
-    It is thread-safe without a lock: :meth:`complete` sets ``done`` before :meth:`run_callbacks` runs the
-    callbacks, and a thread that adds a callback checks ``done`` afterwards. So at least one of the two
-    threads runs the callback, and ``deque.popleft`` returns it to only one of them.
+    This class is thread-safe without a lock. :meth:`complete` sets ``done`` before :meth:`run_callbacks` runs
+    the callbacks, and a thread that adds a callback checks ``done`` afterwards. At least one of the two
+    threads therefore sees the callback, and ``deque.popleft`` gives it to only one of them.
     """
 
     __slots__ = (
@@ -71,20 +73,24 @@ class Completion:
         self.topic = topic
         self.partition = partition
         self.count = 0
-        """How many records it holds."""
+        """The number of records in the batch."""
         self.done = False
         self.base_offset = NO_OFFSET
         self.error: BaseException | None = None
         self.refused = False
-        """It came too late to be buffered; the ``send`` that brought it raises the error."""
+        """True if the batch arrived after the producer stopped accepting records. The ``send`` that added it
+        raises the error.
+        """
         self.hurry: Callable[[], None] | None = None
-        """Called when somebody begins to wait, so that an open batch does not wait for more records."""
+        """Called when a caller starts waiting, so that an open batch is sent without lingering."""
         self._callbacks: deque[Call] = deque()
         self._looked_at: set[int] = set()
 
     def complete(self, base_offset: int, error: BaseException | None) -> None:
-        """Set the result, once: the offset of the first record (NO_OFFSET: unknown), or an error. The caller
-        then calls :meth:`run_callbacks`."""
+        """Set the batch's result: the offset of its first record (NO_OFFSET if unknown), or an error.
+
+        This may be called only once, and the caller must then call :meth:`run_callbacks`.
+        """
         ensure(not self.done, "a batch completes once")
         self.base_offset = base_offset
         self.error = error
@@ -92,23 +98,26 @@ class Completion:
         self.done = True
 
     def add_callback(self, callback: Call) -> None:
-        """Run ``callback`` when the batch is done, on the thread that completes it; if it is done already,
-        now."""
+        """Run ``callback`` on the thread that completes the batch, or immediately if the batch is already
+        done.
+        """
         self._callbacks.append(callback)
         if self.done:
             self.run_callbacks()
 
     def remove_callback(self, callback: Call) -> None:
-        """Take a callback back, if it did not run yet."""
+        """Unregister a callback, unless it has already run."""
         with contextlib.suppress(ValueError):
             self._callbacks.remove(callback)
 
     def wait(self, timeout: float | None) -> bool:
-        """Block until the batch is done; False after ``timeout`` seconds."""
+        """Block until the batch is done. Return False if ``timeout`` seconds pass first."""
         return wait_for_all([self], timeout)
 
     def prepare_to_block(self) -> None:
-        """Prepare a thread's wait: have the batch sent, and check that another thread can complete it."""
+        """Check that the calling thread may block on this batch, and have the batch sent without
+        lingering.
+        """
         self.check_may_block()
         hurry = self.hurry
         if hurry is not None:
@@ -136,15 +145,17 @@ class Completion:
             raise
 
     def mark_observed(self, index: int) -> None:
-        """Note that the user asks for this record's result, so that ``flush`` need not report it."""
+        """Record that the user has requested this record's result, so that ``flush`` need not report its
+        failure.
+        """
         self._looked_at.add(index)
 
     def is_observed(self) -> bool:
-        """Whether the user has asked for the result of any record."""
+        """Return whether the user has requested the result of any record in the batch."""
         return bool(self._looked_at)
 
     def unobserved_failures(self) -> int:
-        """Count the failed records for whose result the user has not asked."""
+        """Count the failed records whose results the user has not requested."""
         return 0 if self.error is None else self.count - len(self._looked_at)
 
     def run_callbacks(self) -> None:
@@ -158,12 +169,12 @@ class Completion:
 
 
 class FailedBatches:
-    """Failed batches, which the next ``flush`` reports.
+    """The failed batches that the next ``flush`` has to report.
 
-    The loop adds them, and any thread may read them. If a thread is interrupted before it has reported them,
-    the next flush does. A user who looks at every delivery may never flush, so batches whose results were all
-    looked at are dropped. That happens whenever the list has doubled since the last time, so the cost per
-    batch is constant.
+    The event loop adds batches, and any thread may read them. If a thread is interrupted before reporting
+    them, the next flush reports them. A user who checks every delivery may never flush, so batches whose
+    results were all checked are pruned. Pruning happens each time the list has doubled, so the amortised cost
+    per batch is constant.
     """
 
     def __init__(self) -> None:
@@ -184,24 +195,28 @@ class FailedBatches:
         self._batches.append((self._count, batch))
 
     def unreported(self) -> tuple[list[Completion], int]:
-        """Return the batches that no flush has reported, the oldest first, and the argument for
-        :meth:`mark_reported`."""
+        """Return the batches that no flush has reported, oldest first, and the value to pass to
+        :meth:`mark_reported`.
+        """
         known = self._told
         found = [each for each in list(self._batches) if each[0] > known]
         return [batch for _, batch in found], found[-1][0] if found else known
 
     def mark_reported(self, until: int) -> None:
-        """Note that the batches up to this one are reported."""
+        """Mark all batches up to and including number ``until`` as reported."""
         self._told = until
 
 
 class Delivery(msgspec.Struct, eq=False, gc=False):
-    """One record on its way to the log. Wait for it with :meth:`result`, or ``await`` it; or check it later,
-    or never: ``flush``, ``close`` and the end of ``with`` raise the failures that nobody has looked at."""
+    """The future result of sending one record.
 
-    # one is made for each record, and a Struct takes half as long as a class with slots
+    You can wait for it with :meth:`result` or ``await``, check it later, or ignore it. ``flush``, ``close``
+    and the end of the producer's ``with`` block raise any failures that were not checked.
+    """
+
+    # One Delivery is created per record, and a Struct takes half as long to create as a class with slots.
     _batch: Completion | Inbox
-    """The inbox, until the loop has put the record into a batch."""
+    """The record's batch, or the inbox until the event loop has put the record into a batch."""
     _index: int
     _timestamp_ms: int
     _ref: Any = None
@@ -219,17 +234,17 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
         return f"<Delivery to {batch.topic}[{batch.partition}], {state}>"
 
     def result(self, timeout: float | None = None) -> RecordMetadata:
-        """Block until the record is acknowledged.
+        """Block until the record is acknowledged, and return where it was written.
 
-        A record that waits for others to fill its batch (``linger_ms``) is sent at once.
+        If the record is waiting for its batch to fill (``linger_ms``), it is sent immediately.
 
         Args:
-            timeout: seconds; None waits until the record is settled, at most for ``delivery_timeout_ms``.
+            timeout: The timeout in seconds. With None, the wait is limited only by ``delivery_timeout_ms``.
 
         Raises:
-            RequestTimeout: the record is still on its way; ask again.
-            RaftlogError: the record failed; ``indeterminate`` says whether it may have been written all the
-                same.
+            RequestTimeout: The record is still in flight. You can call this method again.
+            RaftlogError: The record failed. The error's ``indeterminate`` says whether it may have been
+                written anyway.
         """
         batch = self._batch
         if not batch.done:
@@ -240,11 +255,10 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
         return self._metadata()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Block until the record is acknowledged, and return None, or until it has failed, and return the
-        error.
+        """Block until the record is done. Return its error, or None if it was acknowledged.
 
         Raises:
-            RequestTimeout: the record is still on its way after ``timeout`` seconds.
+            RequestTimeout: The record is still in flight after ``timeout`` seconds.
         """
         batch = self._batch
         if not batch.done:
@@ -253,21 +267,21 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
         return None if batch.error is None else _copy_error(batch.error)
 
     def done(self) -> bool:
-        """Whether the record is acknowledged or has failed."""
+        """Return whether the record has been acknowledged or has failed."""
         return self._batch.done
 
     def add_done_callback(self, callback: Callable[[Delivery], None]) -> None:
-        """Call ``callback(delivery)`` when the record is done; if it is done already, now.
+        """Call ``callback(delivery)`` when the record is done, or immediately if it is already done.
 
         The callback runs on the client's I/O thread. It should be short, and must not block on another
-        delivery. It may call ``send``, which does not wait for room there but raises BufferFull at once.
-        Exceptions are logged.
+        delivery. It may call ``send``, which then raises BufferFull instead of waiting for buffer space.
+        Exceptions from the callback are logged.
         """
 
         def run() -> None:
             try:
                 callback(self)
-            except (Exception, SystemExit):  # user code, on a thread that others depend on
+            except (Exception, SystemExit):  # user code must not kill the shared I/O thread
                 log.exception("a callback of %r raised", self)
 
         def add(batch: Completion) -> None:
@@ -278,8 +292,9 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
 
     @property
     def ref(self) -> ObjectRef[RecordMetadata]:
-        """A Ray ``ObjectRef`` of the RecordMetadata, made at the first access. Pass it to tasks and actors,
-        or use it with ``ray.get`` and ``ray.wait``.
+        """A Ray ``ObjectRef`` of the RecordMetadata, created on first access.
+
+        Pass it to tasks and actors, or use it with ``ray.get`` and ``ray.wait``.
 
         Raises:
             NotRunning: Ray is not initialised in this process.
@@ -322,7 +337,7 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
         return self._placed()
 
     def _when_done(self, callback: Call) -> Call:
-        """Call ``callback`` when the record is done. Returns what takes it back."""
+        """Call ``callback`` when the record is done. Return a function that unregisters it."""
         self._with_batch(partial(_call_when_done, callback))
         return partial(self._with_batch, partial(_take_back, callback))
 
@@ -340,7 +355,7 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
         return batch
 
     def _look(self) -> Completion:
-        """Note that the user asks for the record's result."""
+        """Mark the record's result as checked by the user, and return its batch."""
         batch = self._placed()
         batch.mark_observed(self._index)
         return batch
@@ -355,7 +370,7 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
 
 
 class BatchDelivery:
-    """What ``send_batch`` returns: batches on their way to the log."""
+    """The future result of ``send_batch``, which covers one or more batches."""
 
     __slots__ = ("_batches",)
 
@@ -372,8 +387,9 @@ class BatchDelivery:
     def when_sent(
         self, batches: Sequence[Completion], late: Completion, callback: Callable[[], None]
     ) -> None:
-        """Do :meth:`stand_for` once the batches are done, then call ``callback``, which completes
-        ``late``."""
+        """Once the batches are done, call :meth:`stand_for` and then ``callback``, which completes the
+        placeholder ``late``.
+        """
 
         def run() -> None:
             self.stand_for(batches, late)
@@ -390,15 +406,15 @@ class BatchDelivery:
         """Block until all records are acknowledged.
 
         Args:
-            timeout: seconds for all of them; None waits until they are settled, at most for
+            timeout: The total timeout in seconds. With None, the wait is limited only by
                 ``delivery_timeout_ms``.
 
         Returns:
             Where each batch was written, in the order of the values.
 
         Raises:
-            RequestTimeout: some are still on their way; ask again.
-            RaftlogError: a batch failed; others may have been written.
+            RequestTimeout: Some records are still in flight. You can call this method again.
+            RaftlogError: A batch failed. Other batches may have been written.
         """
         error = self.exception(timeout)
         if error is not None:
@@ -406,17 +422,17 @@ class BatchDelivery:
         return self._ranges()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Block until all records are settled; return the first error, or None.
+        """Block until all records are acknowledged or have failed. Return the first error, or None.
 
         Raises:
-            RequestTimeout: some are still on their way after ``timeout`` seconds.
+            RequestTimeout: Some records are still in flight after ``timeout`` seconds.
         """
         if not wait_for_all(self._batches, timeout):
             raise _still_under_way(self, timeout)
         return self._look()
 
     def done(self) -> bool:
-        """Whether every batch is acknowledged or has failed."""
+        """Return whether every batch has been acknowledged or has failed."""
         return all(batch.done for batch in self._batches)
 
     def add_done_callback(self, callback: Callable[[BatchDelivery], None]) -> None:
@@ -428,7 +444,7 @@ class BatchDelivery:
         def run() -> None:
             try:
                 callback(self)
-            except (Exception, SystemExit):  # user code, on a thread that others depend on
+            except (Exception, SystemExit):  # user code must not kill the shared I/O thread
                 log.exception("a callback of %r raised", self)
 
         when_all_done(self._batches, run)
@@ -478,13 +494,13 @@ def _settle(future: asyncio.Future[None]) -> None:
 
 
 def _wake(loop: asyncio.AbstractEventLoop, future: asyncio.Future[None]) -> None:
-    """Wake a task on another loop than the one that completes batches."""
-    with contextlib.suppress(RuntimeError):  # that loop was closed, so nobody waits any more
+    """Resolve a future that belongs to a different event loop from the one that completes batches."""
+    with contextlib.suppress(RuntimeError):  # that loop was closed, so the waiter is gone
         loop.call_soon_threadsafe(_settle, future)
 
 
 def wait_for_all(batches: Sequence[Completion], timeout: float | None) -> bool:
-    """Block until all batches are done; False after ``timeout`` seconds."""
+    """Block until all batches are done. Return False if ``timeout`` seconds pass first."""
     left = [batch for batch in batches if not batch.done]
     if not left:
         return True
@@ -494,14 +510,16 @@ def wait_for_all(batches: Sequence[Completion], timeout: float | None) -> bool:
 
 
 def when_all_done(batches: Sequence[Completion], callback: Call) -> Call:
-    """Run ``callback`` once, when the last of the batches is done; if there are none, now. Returns what takes
-    it back."""
+    """Run ``callback`` once all batches are done, or immediately if there are none.
+
+    Return a function that unregisters the callback.
+    """
     if not batches:
         callback()
     tokens = deque(reversed(range(len(batches))))
 
     def one_is_done() -> None:
-        # popleft is atomic and returns the tokens in order, so the last caller gets 0, on whichever thread
+        # popleft is atomic and the tokens count down, so exactly the last caller gets 0, on any thread.
         if tokens.popleft() == 0:
             callback()
 
@@ -515,11 +533,11 @@ def when_all_done(batches: Sequence[Completion], callback: Call) -> Call:
 
 
 def _copy_error(error: BaseException) -> BaseException:
-    """Copy a batch's error for whoever raises it.
+    """Copy a batch's error before it is raised, to avoid an uncollectable reference cycle.
 
-    The traceback of an error holds the variables of all functions that it has passed, mostly a Delivery among
-    them. The garbage collector does not look into a Delivery, so if the batch had that error, nothing of all
-    this would ever be freed.
+    A raised error's traceback references the locals of every frame that it passes through, which usually
+    include a Delivery. The garbage collector does not traverse a Delivery, so if the batch held that same
+    error, the cycle would never be freed.
     """
     made = copy.copy(error)
     made.__cause__ = error.__cause__

@@ -1,4 +1,4 @@
-"""Headers of records: checks what users pass, and computes its size."""
+"""Validates the record headers that users pass, and computes their size."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.rows import as_bytes
 
 Pairs: TypeAlias = list[tuple[str, bytes | None]]
-"""Headers in the form that the codec takes."""
+"""Record headers as (name, value) pairs, the form that the codec takes."""
 
 NO_HEADERS: Final[Pairs] = []
 HEADER_BYTES: Final = 10
-"""What the lengths of a header's name and value take at most."""
+"""The maximum encoded size of the two length fields of a header."""
 _NOT_PAIRS: Final = "headers have to be pairs of (str, bytes or None), or a dict of such"
 
 
 def check_headers(headers: Iterable[tuple[str, bytes | None]]) -> Pairs:
-    """Return headers as a list of pairs; a dict's items are accepted too.
+    """Validate headers, given as pairs or as a dict, and return them as a list of pairs.
 
     Raises:
-        InvalidRecord: they are not pairs of (str, bytes or None).
+        InvalidRecord: The headers are not pairs of (str, bytes or None).
     """
     pairs = headers.items() if isinstance(headers, dict) else headers
     try:
@@ -45,16 +45,17 @@ def check_headers(headers: Iterable[tuple[str, bytes | None]]) -> Pairs:
 
 
 def read_headers(headers: Iterable[Any], bytes_max: int, too_large: Callable[[int], RecordTooLarge]) -> Pairs:
-    """Return what an iterator yields; it may be endless, so it is read only up to a limit.
+    """Read headers from an iterator into a list, stopping at a size limit because the iterator may be
+    infinite.
 
     Args:
-        headers: the iterator.
-        bytes_max: how large a record may be.
-        too_large: makes the error for a record of that many bytes.
+        headers: The iterator.
+        bytes_max: The maximum size of a record.
+        too_large: Builds the error for a record of the given size.
 
     Raises:
-        InvalidRecord: this is not an iterable of pairs.
-        RecordTooLarge: the headers alone are too large.
+        InvalidRecord: ``headers`` is not an iterable of pairs.
+        RecordTooLarge: The headers alone exceed the limit.
     """
     pairs = []
     size = 0
@@ -72,7 +73,7 @@ def read_headers(headers: Iterable[Any], bytes_max: int, too_large: Callable[[in
 
 
 def above_all_limits(_size: int) -> RecordTooLarge:
-    """The error for headers that no topic accepts."""
+    """Build the error for headers that are too large for any topic."""
     return RecordTooLarge(
         f"the record's headers take more than {BATCH_BYTES_LIMIT} bytes: no topic accepts so large a record",
         limit=BATCH_BYTES_LIMIT,
@@ -80,7 +81,7 @@ def above_all_limits(_size: int) -> RecordTooLarge:
 
 
 def size_of(headers: Pairs) -> int:
-    """The bytes that headers take in a batch; their lengths count as HEADER_BYTES."""
+    """Return the size of the headers in a batch, counting HEADER_BYTES for each header's length fields."""
     return sum(
         (len(name) if name.isascii() else _name_bytes(name))
         + HEADER_BYTES
@@ -90,5 +91,5 @@ def size_of(headers: Pairs) -> int:
 
 
 def _name_bytes(name: Any) -> int:
-    """Bytes of a header's name, which may not have been checked yet."""
+    """Return the encoded size of a header's name, which may not have been validated yet."""
     return len(name.encode(errors="surrogatepass") if isinstance(name, str) else name)

@@ -1,21 +1,21 @@
-"""The in-flight window of one partition: batches that were sent and are not settled, by sequence number.
+"""The in-flight window of one partition: the batches that were sent but are not yet acknowledged or failed.
 
-Idempotence (KIP-98) in one paragraph: the producer has an id from the cluster, and for each partition a
-sequence number that counts records. The leader accepts only the batch that follows the last one. It answers a
-repeated batch with the offset that the batch has already, and refuses a gap with OutOfOrderSequence. So a
-batch may be sent again, byte for byte, as often as needed. With up to five batches in flight (as many as the
-leader remembers), retries keep the order if they follow this rule::
+Idempotence (KIP-98) works as follows. The producer has an id from the cluster, and for each partition a
+sequence number that counts records. The leader accepts only the batch that follows the last one. It responds
+to a duplicate with the offset that the batch already has, and rejects a gap with OutOfOrderSequence. A batch
+can therefore be resent, byte for byte, as often as needed. With up to five batches in flight (as many as the
+leader remembers), retries preserve the order if they follow this rule::
 
     sent     1 2 3 4 5
-    answer   . x . .        2 failed with a retriable error
-                            -> send nothing until 3, 4, 5 are answered (OutOfOrderSequence) or abandoned
-    sent     2 3 4 5        -> then send all failed batches again, in order; only then new ones
+    response . x . .        2 failed with a retriable error
+                            -> send nothing until 3, 4, 5 are rejected (OutOfOrderSequence) or abandoned
+    sent     2 3 4 5        -> then resend all failed batches in order, and only then new ones
 
-If a batch fails for good, it leaves a gap that no other batch can follow: the window is *broken*. Once all
-other batches are answered, the producer continues under its next epoch, with sequence numbers from 0. The
-partition then refuses copies of older batches that still arrive (KIP-360). Only batches that are certainly
-not in the log may move to the new epoch. A batch that may have been written would be duplicated (redpanda
-issue 3039), so its caller gets an *indeterminate* error instead.
+If a batch fails permanently, it leaves a gap that no other batch can follow, and the window is *broken*. Once
+all other batches have a response, the producer continues under its next epoch, with sequence numbers from 0.
+The partition then rejects late copies of older batches (KIP-360). Only batches that are certainly not in the
+log may move to the new epoch. A batch that may have been written would be duplicated (redpanda issue 3039),
+so its caller gets an *indeterminate* error instead.
 
 This module has no clock, no event loop and no threads.
 """
@@ -33,11 +33,13 @@ from raftlog.ensure import ensure
 from raftlog.errors import DuplicateSequence, OutOfOrderSequence, RaftlogError, UnknownProducer
 
 WINDOW_SIZE: Final = 5
-"""Batches in flight per partition: a leader remembers as many of each producer."""
+"""The maximum number of batches in flight per partition. A leader remembers this many batches of each
+producer.
+"""
 
 
 class Sent(Protocol):
-    """What the window needs to know of a batch."""
+    """The attributes of a batch that the in-flight window uses."""
 
     attempt: int
     deadline: float
@@ -62,8 +64,10 @@ _order: Callable[[Sent], int] = attrgetter("order")
 
 
 class InflightWindow(Generic[B]):
-    """The batches of one partition that were sent and are not settled; the module's docstring has the
-    rules."""
+    """The batches of one partition that were sent but are not yet acknowledged or failed.
+
+    The module's docstring explains the rules for retries.
+    """
 
     __slots__ = (
         "_acknowledged",
@@ -82,16 +86,20 @@ class InflightWindow(Generic[B]):
         ensure(1 <= size <= WINDOW_SIZE, "a leader remembers five batches")
         self.size = size
         self.in_flight: list[B] = []
-        """Sent and not answered, in order."""
+        """The batches that were sent and are waiting for a response, in order."""
         self.retry: list[B] = []
-        """To be sent again, in order."""
+        """The batches that have to be resent, in order."""
         self.draining = False
-        """A batch failed: nothing is sent until all others in flight are answered."""
+        """True after a batch has failed. Nothing is sent until all other in-flight batches have a
+        response.
+        """
         self.broken = False
         self.identity: Identity | None = None
         self.next_sequence = 0
         self.inherited = False
-        """The identity was an earlier producer's, and no batch of this producer is acknowledged yet."""
+        """True if the producer id was reused from an earlier producer, and no batch of this producer has been
+        acknowledged yet.
+        """
         self._acknowledged = False
         self._orders = 0
 
@@ -105,7 +113,7 @@ class InflightWindow(Generic[B]):
         return self.identity is not None and self._acknowledged
 
     def begin(self, identity: Identity, sequence: int = 0) -> None:
-        """Continue under a new identity, or under one that has used the partition up to ``sequence``."""
+        """Start using a producer identity, whose next sequence number in this partition is ``sequence``."""
         ensure(not self.in_flight, "nothing of the old identity is left")
         ensure(not self.retry, "nothing of the old identity is left")
         self.identity = identity
@@ -115,25 +123,29 @@ class InflightWindow(Generic[B]):
         self.draining = self.broken = False
 
     def end(self) -> None:
-        """Drop the identity, of which every batch is settled. :meth:`begin` has to come next."""
+        """Drop the producer identity once none of its batches is outstanding. :meth:`begin` must be called
+        next.
+        """
         ensure(not self.in_flight, "an identity ends when nothing of it is under way")
         ensure(not self.retry, "an identity ends when nothing of it is under way")
         self.identity = None
 
     def may_resend(self) -> bool:
-        """Whether the first batch of ``retry`` may be sent now."""
+        """Return whether the first batch in ``retry`` may be sent now."""
         return bool(self.retry) and not self.draining and not self.broken
 
     def may_send_new(self) -> bool:
-        """Whether a batch may now be sent for the first time."""
+        """Return whether a new batch may be sent now."""
         if self.retry or self.draining or self.broken:
             return False
-        # The distance from the oldest batch counts, not how many are in flight. If only one response is late,
-        # the leader could otherwise accept five batches after it, and forget the offset of the late one.
+        # Limit the distance from the oldest batch, not the number in flight. Otherwise, if only one response
+        # were late, the leader could accept five later batches and forget the offset of the late one.
         return not self.in_flight or self._orders + 1 - self.in_flight[0].order < self.size
 
     def sent_new(self, batch: B) -> None:
-        """Note that a batch is sent for the first time, with ``next_sequence`` as its sequence number."""
+        """Record that a batch is being sent for the first time, with ``next_sequence`` as its sequence
+        number.
+        """
         ensure(not self.retry, "what failed goes first")
         ensure(not self.draining, "the window is recovering")
         ensure(not self.broken, "the window is broken")
@@ -143,7 +155,7 @@ class InflightWindow(Generic[B]):
         self._sent(batch)
 
     def resend(self) -> B:
-        """Return the batch to send again now."""
+        """Move the oldest failed batch back in flight, and return it for resending."""
         ensure(self.may_resend(), "the window is recovering")
         batch = self.retry.pop(0)
         self._sent(batch)
@@ -157,7 +169,7 @@ class InflightWindow(Generic[B]):
         self.in_flight.append(batch)
 
     def acknowledged(self, batch: B) -> None:
-        """Remove a batch that is in the log."""
+        """Remove a batch that the leader has acknowledged."""
         self.in_flight.remove(batch)
         self.inherited = False
         self._acknowledged = True
@@ -165,8 +177,10 @@ class InflightWindow(Generic[B]):
             self.draining = False
 
     def refused(self, batch: B, error: RaftlogError, *, renewable: bool = True) -> Verdict:
-        """Handle an error response, and return what to do with the batch (see :func:`judge`). The batch stays
-        in the window only if it is to be sent again."""
+        """Handle an error response, and return what to do with the batch (see :func:`judge`).
+
+        The batch stays in the window only if it will be resent.
+        """
         oldest = self._is_oldest(batch)
         self.in_flight.remove(batch)
         batch.in_doubt = batch.doubt_before or error.indeterminate
@@ -188,15 +202,18 @@ class InflightWindow(Generic[B]):
         return verdict
 
     def give_up(self, batch: B) -> None:
-        """Remove a batch that has failed for good. That leaves a gap, and later responses to it are stale."""
+        """Remove a batch that has failed permanently. This leaves a sequence gap, and later responses to it
+        are ignored.
+        """
         (self.in_flight if batch in self.in_flight else self.retry).remove(batch)
         batch.attempt += 1
         self.broken = True
         self._drained()
 
     def abandon_in_flight(self) -> None:
-        """Expect no more responses: all batches in flight have to be sent again, and may have been
-        written."""
+        """Stop waiting for responses, and queue all in-flight batches for resending. They may have been
+        written.
+        """
         for batch in self.in_flight:
             batch.attempt += 1
         self.retry = sorted([*self.retry, *self.in_flight], key=_order)
@@ -204,12 +221,14 @@ class InflightWindow(Generic[B]):
         self._drained()
 
     def needs_identity(self) -> bool:
-        """Whether nothing can be sent before :meth:`begin`."""
+        """Return whether :meth:`begin` must be called before anything can be sent."""
         return not self.in_flight and (self.broken or self.identity is None)
 
     def dissolve(self) -> tuple[list[B], list[B]]:
-        """Empty a broken window that has nothing in flight. Return the batches that are certainly not in the
-        log, and those that may be, each in order."""
+        """Empty a broken window that has nothing in flight.
+
+        Return two ordered lists: the batches that are certainly not in the log, and the batches that may be.
+        """
         ensure(self.broken, "only a broken window is dissolved")
         ensure(not self.in_flight, "it is dissolved when everything is answered")
         movable = [batch for batch in self.retry if not batch.in_doubt]
@@ -239,24 +258,25 @@ def judge(
     """Decide what an error response means for its batch.
 
     Args:
-        error: the response.
-        oldest: every earlier batch of the window is settled.
-        broken: an earlier batch has failed for good.
-        in_doubt: the batch may have been written by an earlier attempt.
-        renewable: the batch may be sent under another identity, because it is not part of a transaction.
-        inherited: everything that is acknowledged under this identity is an earlier producer's.
+        error: The error in the response.
+        oldest: Whether every earlier batch of the window has been acknowledged or has failed.
+        broken: Whether an earlier batch has failed permanently.
+        in_doubt: Whether an earlier attempt may have written the batch.
+        renewable: Whether the batch may be resent under another identity, which is not allowed in a
+            transaction.
+        inherited: Whether all acknowledged batches of this identity came from an earlier producer.
     """
     if isinstance(error, DuplicateSequence):
         return Verdict.WRITTEN
     if isinstance(error, (OutOfOrderSequence, UnknownProducer)) and (broken or not oldest):
-        # The batch before it failed, so this one left a gap. UnknownProducer says the same if the failed
-        # batch was the producer's first.
+        # The previous batch failed, so this one arrived after a sequence gap. UnknownProducer means the same
+        # if the failed batch was the producer's first.
         return Verdict.RETRY
     if isinstance(error, UnknownProducer) or (isinstance(error, OutOfOrderSequence) and inherited):
-        # The partition forgot this producer, which was idle for long (KIP-360). Or it lost what an earlier
-        # producer wrote (``raftlog recover``, or an old copy of the data), which is not for this producer to
-        # report.
+        # Either the partition has forgotten this producer after a long idle time (KIP-360), or it has lost an
+        # earlier producer's writes (after ``raftlog recover``, or a restore of old data). This producer
+        # should not report that loss.
         return Verdict.RENEW if renewable and not in_doubt else Verdict.FAIL
-    # OutOfOrderSequence for the oldest batch means that the log lost records that it had acknowledged to this
-    # producer. That error is not retriable.
+    # OutOfOrderSequence for the oldest batch means that the log has lost records which it acknowledged to
+    # this producer. That error is not retriable.
     return Verdict.RETRY if error.retriable else Verdict.FAIL

@@ -1,5 +1,6 @@
-"""Produce requests. Everything that the sender has for one broker in one turn of the loop goes into one
-request, whatever the partitions."""
+"""Builds produce requests. All batches that the sender has for one broker in one pass share a request,
+regardless of their partitions.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +15,9 @@ from raftlog.net.frames import Buffer
 from raftlog.net.rpc import ProducePartition, ProduceRequest, ProduceResponse
 
 REQUEST_BYTES_MAX: Final = 1024 * 1024
-"""Size from which a new request is begun. A broker handles a request only when all of it has arrived."""
+"""A new request is started when the current one would exceed this size, because a broker handles a request
+only after receiving all of it.
+"""
 
 Answered: TypeAlias = (
     "Callable[[ProduceRequestInFlight, ProduceResponse | None, memoryview | None, RaftlogError | None], None]"
@@ -22,11 +25,12 @@ Answered: TypeAlias = (
 
 
 class ProduceRequestInFlight:
-    """A request: first it collects batches, then it is in flight until each of them is answered.
+    """One produce request. It first collects batches, and is then in flight until each of them has a
+    response.
 
     Attributes:
-        connection: the connection to the broker.
-        size: how much of the producer's buffer its batches take.
+        connection: The connection to the broker.
+        size: The number of bytes that its batches take in the producer's buffer.
     """
 
     __slots__ = ("_attempts", "_batches", "_partitions", "_pieces", "connection", "size")
@@ -35,11 +39,13 @@ class ProduceRequestInFlight:
         self.connection = connection
         self.size = 0
         self._attempts: list[int] = []
-        """For each batch, by number: which attempt to send it this is."""
+        """The attempt number of each batch when it was added, indexed by the batch's position in the
+        request.
+        """
         self._partitions: list[ProducePartition] = []
         self._pieces: list[tuple[Buffer, ...]] = []
         self._batches: dict[int, ProducerBatch] = {}
-        """The batches that are not answered, by number."""
+        """The batches that have no response yet, by their position in the request."""
 
     def add(self, partition: ProducePartition, batch: ProducerBatch) -> None:
         """Add a batch."""
@@ -51,7 +57,7 @@ class ProduceRequestInFlight:
         self.size += batch.bytes
 
     def send(self, answered: Answered | None) -> None:
-        """Send the request, and drop its bytes."""
+        """Send the request, and release its references to the encoded batches."""
         pieces, self._pieces = self._pieces, []
         lengths: list[int] = []
         payload: Sequence[Buffer] = pieces[0]
@@ -65,10 +71,11 @@ class ProduceRequestInFlight:
             self.connection.send(ProduceRequest(self._partitions, lengths, 0, True), payload)
 
     def take(self, response: ProduceResponse) -> list[tuple[int, ProducerBatch]]:
-        """Return the batches that a response answers, in its order, with their numbers.
+        """Remove and return the batches that a response covers, in the response's order and with their
+        numbers.
 
         Raises:
-            ProtocolError: the response names batches that are not in flight, or has too few or too many
+            ProtocolError: The response refers to batches that are not in flight, or has the wrong number of
                 results.
         """
         batches, numbers = self._batches, response.numbers
@@ -83,25 +90,26 @@ class ProduceRequestInFlight:
         return self.take_rest()
 
     def take_rest(self) -> list[tuple[int, ProducerBatch]]:
-        """Remove and return the batches that are not answered."""
+        """Remove and return all batches that have no response yet."""
         batches, self._batches = self._batches, {}
         return list(batches.items())
 
     def is_current(self, number: int, batch: ProducerBatch) -> bool:
-        """Whether a response to this batch still counts: the batch has not failed or been sent again
-        since."""
+        """Return whether a response for this batch still applies, because it has neither failed nor been
+        resent.
+        """
         return not batch.done and batch.attempt == self._attempts[number]
 
 
 class ProduceRequests:
-    """The requests that collect batches at the moment.
+    """The produce requests that are currently collecting batches, one per broker.
 
     Args:
-        answered: called with each response, as by ``RpcConnection.ask``; a request may be answered in several
-            parts. None: there are no responses (acks=0).
+        answered: Called with each response, as by ``RpcConnection.ask``. One request may get several partial
+            responses. Pass None for acks=0, which has no responses.
 
     Attributes:
-        gathered: the requests that the next :meth:`flush` sends, by connection.
+        gathered: The requests that the next :meth:`flush` sends, by connection.
     """
 
     __slots__ = ("_answered", "gathered")
@@ -111,8 +119,10 @@ class ProduceRequests:
         self.gathered: dict[RpcConnection, ProduceRequestInFlight] = {}
 
     def add(self, connection: RpcConnection, partition: ProducePartition, batch: ProducerBatch) -> None:
-        """Put a batch into the request for its broker. The next :meth:`flush` sends the request; if it would
-        become too large, it is sent now."""
+        """Add a batch to the request for its broker, which the next :meth:`flush` sends.
+
+        If the batch would make that request too large, the request is sent now and a new one is started.
+        """
         flight = self.gathered.get(connection)
         if flight is not None and flight.size + batch.bytes > REQUEST_BYTES_MAX:
             self.gathered.pop(connection).send(self._answered)

@@ -1,8 +1,9 @@
-"""Identities of producers: producer id and epoch, by which the cluster tells producers apart (KIP-98).
+"""Producer identities: the producer id and epoch by which the cluster tells producers apart (KIP-98).
 
-An idempotent producer gets a producer id from the cluster and keeps it, with one sequence per partition. When
-it is closed, the next producer of the process uses the identity on (``client.cluster.producer_id_pool``). A
-transactional producer has another identity for each transaction (``transaction_manager``).
+An idempotent producer gets a producer id from the cluster and keeps it, with one sequence number per
+partition. After it is closed, the next producer in the process reuses the identity
+(``client.cluster.producer_id_pool``). A transactional producer has a different identity for each transaction
+(``transaction_manager``).
 """
 
 from __future__ import annotations
@@ -17,41 +18,46 @@ from raftlog.errors import RaftlogError
 from raftlog.net.rpc import CommittedBefore, InitProducerRequest
 
 Obtained: TypeAlias = Callable[[RaftlogError | None], None]
-"""Called on the loop when there is an identity, or with the error because of which there is none."""
+"""A callback that runs on the loop with None once an identity is available, or with the error that prevented
+it.
+"""
 
 
 class IdentitySource(Protocol):
-    """Where a sender gets identities from. All methods are called on the loop."""
+    """Supplies producer ids and epochs to a sender. All methods are called on the event loop."""
 
     transactional: bool
-    """Batches belong to transactions: if one fails, its whole transaction fails."""
+    """True if batches belong to transactions, in which case a failed batch fails its whole transaction."""
     before: CommittedBefore | None
-    """The commit of the transaction before, if its markers may not be written yet. Batches carry it along."""
+    """The previous transaction's commit, if its markers may not have been written yet. Batches carry it to
+    the partitions.
+    """
 
     def begin_window(self, view: PartitionView) -> tuple[Identity, int] | None:
-        """Return the identity and the sequence with which a partition continues; None: call :meth:`obtain`
-        first."""
+        """Return the identity and sequence number to use for a partition, or None if :meth:`obtain` must be
+        called first.
+        """
 
     def obtain(self, view: PartitionView, is_wanted: Callable[[], bool], obtained: Obtained) -> None:
-        """Get an identity for this partition.
+        """Start obtaining an identity for this partition.
 
         Args:
-            is_wanted: whether there is still something to send to the partition.
-            obtained: called once, later, with the result.
+            is_wanted: Returns whether there is still something to send to the partition.
+            obtained: Called once, later, with the result.
         """
 
     def broken(self, identity: Identity | None) -> None:
-        """Note that a partition cannot continue under this identity, because a batch failed for good."""
+        """Report that a partition cannot continue under this identity, because a batch failed permanently."""
 
     def failed(self, error: BaseException) -> None:
-        """Note that a batch has failed for good."""
+        """Report that a batch has failed permanently."""
 
     def close(self, sequences: dict[PartitionKey, tuple[Identity, int]] | None) -> None:
         """Release the identity of a closed producer.
 
         Args:
-            sequences: identity and next sequence of each partition that the producer wrote to; None if that
-                is not certain, because a batch failed.
+            sequences: The identity and next sequence number of each partition that the producer wrote to. It
+                is None if a failed batch has made these uncertain.
         """
 
 
@@ -59,8 +65,8 @@ class IdempotentIdentity:
     """The identity of an idempotent producer without transactions.
 
     Args:
-        cluster: the client that asks for a producer id.
-        timeout_s: how long one attempt may take.
+        cluster: The client that requests a producer id.
+        timeout_s: The timeout of one attempt.
     """
 
     transactional = False
@@ -73,7 +79,9 @@ class IdempotentIdentity:
         self._waiting: list[tuple[Callable[[], bool], Obtained]] = []
 
     def begin_window(self, view: PartitionView) -> tuple[Identity, int] | None:
-        """See :class:`IdentitySource`."""
+        """Return the identity and the partition's next sequence number, or None if there is no identity
+        yet.
+        """
         lease = self._lease
         if lease is None:
             lease = self._lease = self._cluster.identities.take()
@@ -82,7 +90,7 @@ class IdempotentIdentity:
         return lease.identity, lease.sequences.pop((view.topic_id, view.index), 0)
 
     def obtain(self, view: PartitionView, is_wanted: Callable[[], bool], obtained: Obtained) -> None:
-        """Ask the cluster for a producer id, again and again as long as a partition needs one."""
+        """Request a producer id from the cluster, retrying for as long as a partition needs one."""
         self._waiting.append((is_wanted, obtained))
         if len(self._waiting) == 1:
             self._cluster.keep_running(self._obtain)
@@ -94,7 +102,7 @@ class IdempotentIdentity:
                 answer = await self._cluster.call_any(InitProducerRequest(), timeout=self._timeout_s)
             except RaftlogError as failure:
                 if failure.retriable:
-                    self._cluster.last_error = failure  # DeliveryTimeout names it as the reason
+                    self._cluster.last_error = failure  # reported as the cause of a DeliveryTimeout
                     continue
                 error = failure
             else:

@@ -1,4 +1,4 @@
-"""Finishes tasks of queues in a transaction of the user, and writes their results with it."""
+"""Finishes queue tasks as part of a user's transaction, and writes their results in the same transaction."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from raftlog.errors import TaskLost
 
 
 class QueueTask(Protocol):
-    """A task of a queue, see :class:`raftlog.client.queue.task.Task`."""
+    """A task from a queue. See :class:`raftlog.client.queue.task.Task`."""
 
     _owner: Any
 
 
 async def finish_in(core: ProducerCore, tasks: Sequence[QueueTask]) -> None:
-    """Let the producer's open transaction finish these tasks, which may be of several queues.
+    """Finish these tasks in the producer's open transaction. They may come from several queues.
 
     Raises:
-        TaskLost, TransactionAborted: one of them is somebody else's.
-        InvalidRecord, SerializationError, RecordTooLarge: a result cannot be written.
+        TaskLost, TransactionAborted: One of the tasks now belongs to another worker.
+        InvalidRecord, SerializationError, RecordTooLarge: A result cannot be written.
     """
     manager = core.transaction_manager
     by_owner: dict[Any, list[QueueTask]] = {}
@@ -42,7 +42,7 @@ async def finish_in(core: ProducerCore, tasks: Sequence[QueueTask]) -> None:
 
 
 async def _send(core: ProducerCore, output: Any) -> None:
-    """Buffer a result. It is bytes, whatever serialiser the user's own records have."""
+    """Buffer a task's result. The result is already bytes, so the producer's serializers are bypassed."""
     deadline = Deadline(core.max_block_s, asyncio.get_running_loop().time)
     if not core.knows_topic(output.topic):
         await core.load_topic(output.topic, core.max_block_s)

@@ -1,16 +1,17 @@
 """The producer's I/O: sends batches from the accumulator to their partitions' leaders, as each partition's
 in-flight window allows, and handles the responses.
 
-Everything runs on the event loop, in callbacks; there is no task per batch. One timer ends ``linger_ms``.
-Another watches deadlines:
+Everything runs on the event loop, in callbacks, and there is no task per batch. One timer implements
+``linger_ms``, and another watches the deadlines:
 
-- A batch that is not acknowledged within ``delivery_timeout_ms`` fails, as *indeterminate* if it may have
-  been written.
-- If a response is late, the client asks in the background who leads the partition now. The leader of a newer
-  term gets everything that the old one did not answer; producer id and sequence tell it what it has already.
-- If there is no response within ``request_timeout_ms``, the connection counts as dead and is closed.
+- A batch that is not acknowledged within ``delivery_timeout_ms`` fails. The error is *indeterminate* if the
+  batch may have been written.
+- If a response is overdue, the client refreshes the partition's leader in the background. The leader of a
+  newer term is sent every batch that the old leader did not acknowledge, and detects duplicates by producer
+  id and sequence number.
+- If there is no response within ``request_timeout_ms``, the connection is considered dead and is closed.
 
-If a topic was deleted, what it has not acknowledged goes to the topic that has its name now.
+If a topic is deleted and recreated, its unacknowledged batches go to the new topic.
 """
 
 from __future__ import annotations
@@ -55,34 +56,38 @@ from raftlog.record.batch import Compression
 log = logging.getLogger("raftlog.client")
 
 UNSENT_BYTES_MAX: Final = 1024 * 1024
-"""With acks=0 there are no responses, and only this limit of a connection's unsent bytes slows a producer
-down."""
+"""The limit on a connection's unsent bytes. With acks=0 there are no responses, so this is the only
+backpressure.
+"""
 UNACKNOWLEDGED_METADATA_AGE_S: Final = 1.0
-"""With acks=0 no response says that the leader has changed, so the metadata is refreshed more often."""
+"""The metadata refresh interval with acks=0. It is shorter than usual because no response reports a leader
+change.
+"""
 
 
 FindHeir: TypeAlias = Callable[[PartitionQueue], PartitionQueue | None]
-"""Returns the queue that takes over the batches of a deleted topic's partition; None: the producer does not
-know yet whether there is one. Raises UnknownTopic if there is none."""
+"""A function that returns the queue in the recreated topic that takes over a deleted partition's batches. It
+returns None if the topic has to be looked up first, and raises UnknownTopic if there is no such queue.
+"""
 
 
 class Sender:
     """Sends the batches of its accumulator.
 
     Args:
-        cluster: the client of the cluster to write to.
-        loop: the event loop of ``cluster``.
-        identities: supplies producer ids and epochs. None for acks=0: a batch then counts as delivered once
-            it is written to the socket.
-        linger_s: how long an open batch waits for more records.
-        delivery_timeout_s: how long after its first record a batch must be settled.
-        request_timeout_s: how long to wait for a response.
-        compression: the codec of batches.
-        buffer_bytes: size of the accumulator.
-        batch_bytes: size of one batch.
-        call_soon: the loop's ``call_soon``, or its ``call_soon_threadsafe`` if other threads send.
-        load_topic: finds the topic that has this name now, and calls :meth:`leave_deleted`.
-        find_heir: see :data:`FindHeir`.
+        cluster: The client of the cluster to write to.
+        loop: The event loop of ``cluster``.
+        identities: Supplies producer ids and epochs. Pass None for acks=0, where a batch counts as delivered
+            once it is written to the socket.
+        linger_s: How long an open batch waits for more records.
+        delivery_timeout_s: The time from a batch's first record within which it must be acknowledged.
+        request_timeout_s: How long to wait for a response.
+        compression: The compression codec for batches.
+        buffer_bytes: The size of the accumulator.
+        batch_bytes: The size of one batch.
+        call_soon: The loop's ``call_soon``, or its ``call_soon_threadsafe`` if other threads send.
+        load_topic: Loads the current topic of a name, and calls :meth:`leave_deleted`.
+        find_heir: Finds the queue that replaces one of a deleted topic. See :data:`FindHeir`.
     """
 
     def __init__(
@@ -120,20 +125,22 @@ class Sender:
         self._load_topic = load_topic
         self._find_heir = find_heir
         self._orphans: dict[str, dict[PartitionQueue, None]] = {}
-        """Topic -> queues of a deleted one of that name that wait for the next."""
+        """The queues of deleted topics that are waiting for the lookup of a recreated topic, by topic
+        name.
+        """
         self._lingering: deque[ProducerBatch] = deque()
         self._linger_timer: asyncio.TimerHandle | None = None
         self._turned_at = 0.0
         self._watch_timer: asyncio.TimerHandle | None = None
         self._retried: ProducerBatch | None = None
-        """The batch that was refused last, to be sent again."""
+        """The batch that was most recently rejected with a retriable error, unless it has completed since."""
         self.stopped = False
         cluster.leaders_changed[self._leaders_changed] = None
         if identities is None:
             cluster.metadata_age_s = min(cluster.metadata_age_s, UNACKNOWLEDGED_METADATA_AGE_S)
 
     def stop(self) -> None:
-        """Fail everything that is not settled, and stop."""
+        """Fail all outstanding batches, and stop sending."""
         if self.stopped:
             return
         self.stopped = True
@@ -150,8 +157,9 @@ class Sender:
             self._fail(batch, error)
 
     def why_late(self) -> str:
-        """The end of a message about records that are not acknowledged: the reason, if one is known. Any
-        thread may call this."""
+        """Return a suffix for an error message that explains why records are unacknowledged, if known.
+        Thread-safe.
+        """
         for queue in list(self._active):
             if why := self._cluster.leaderless.why(queue.view):
                 return f"; {queue.view} has no leader: {why}"
@@ -160,8 +168,9 @@ class Sender:
         return "" if error is None else f"; the last error was {type(error).__name__}: {error}"
 
     def _sequences(self) -> dict[PartitionKey, tuple[Identity, int]] | None:
-        """Return identity and next sequence of each partition written to; None if one of them is not
-        certain."""
+        """Return the identity and next sequence number of each partition written to, or None if any is
+        uncertain.
+        """
         found: dict[PartitionKey, tuple[Identity, int]] = {}
         for view, queue in self._by_view.items():
             window = queue.window
@@ -172,25 +181,28 @@ class Sender:
         return found
 
     def abandon(self, error: RaftlogError) -> None:
-        """Fail every batch that is not settled; responses that come later are ignored."""
+        """Fail all outstanding batches. Responses that arrive later are ignored."""
         for batch in self.accumulator.unsettled():
             self._fail_queue(batch.queue, error)
 
     def end_windows(self) -> None:
-        """End the identity of a finished transaction in every partition; all of its batches are settled."""
+        """Drop a finished transaction's identity in every partition. None of its batches may be
+        outstanding.
+        """
         for queue in self._by_view.values():
             queue.window.end()
 
     # -- the loop's turns and timers -------------------------------------------------------------------------
 
     def _run_turn(self) -> None:
-        """Take a turn: send what has come since the last one, and the open batches that have lingered long
-        enough."""
+        """Run one pass of the sender: send newly arrived batches, and open batches whose linger time has
+        expired.
+        """
         inbox = self.accumulator.inbox
         came_round = inbox.due == inbox.turn
         arrived, changed = self.accumulator.begin_turn()
         if self.stopped:
-            return  # begin_turn has refused what came too late
+            return  # begin_turn has already rejected any late records
         now = self._loop.time()
         for batch in arrived:
             batch.deadline = now + self._delivery_timeout_s
@@ -224,7 +236,7 @@ class Sender:
         self._run_turn()
 
     def _check_deadlines(self) -> None:
-        """Check deadlines, and look for late responses."""
+        """Fail expired batches, and handle overdue responses."""
         self._watch_timer = None
         now = self._loop.time()
         late: set[str] = set()
@@ -309,8 +321,8 @@ class Sender:
                 self._seek(queue)
                 return
             if window.in_flight and connection is not queue.connection:
-                # there is a new leader, found by another user of this client: it gets what the old one did
-                # not answer
+                # Another user of this client has found a new leader. Resend to it whatever the old leader has
+                # not acknowledged.
                 if not resend:
                     self.accumulator.put_back(queue, [batch])
                 window.abandon_in_flight()
@@ -354,9 +366,10 @@ class Sender:
                     self._advance(batch.queue)
         if self._outbox.gathered:
             self._outbox.flush()
-        # last, because a thread that is woken here has to wait until this turn of the loop ends
+        # Complete the batches last, because a thread that is woken here has to wait until this event loop
+        # iteration ends.
         for batch, base_offset in produced:
-            if not batch.done:  # a callback of the batch before may have closed the producer
+            if not batch.done:  # an earlier batch's callback may have closed the producer
                 self._settle(batch, base_offset)
 
     def _take_in(
@@ -365,8 +378,9 @@ class Sender:
         answered: list[tuple[int, ProducerBatch]],
         outcomes: list[Produced],
     ) -> list[tuple[ProducerBatch, int]]:
-        """Update the windows of the answered batches and continue sending; return the batches that are in the
-        log, with their offsets."""
+        """Apply each batch's result to its window and continue sending. Return the written batches with their
+        offsets.
+        """
         produced = []
         for (number, batch), each in zip(answered, outcomes, strict=True):
             if self.stopped or not flight.is_current(number, batch):
@@ -408,7 +422,9 @@ class Sender:
             queue.pause_until = self._loop.time() + delay
 
     def _advance_unacknowledged(self, queue: PartitionQueue) -> None:
-        """Send with acks=0: a batch is settled once it is written to the socket."""
+        """Send a partition's batches with acks=0, completing each one as soon as it is written to the
+        socket.
+        """
         while not queue.waiting and not self.stopped:
             if queue.view.deleted:
                 self._leave(queue)
@@ -470,7 +486,9 @@ class Sender:
         self._outbox.flush()
 
     def _leader_has_changed(self, queue: PartitionQueue) -> bool:
-        """Whether the batches in flight went to a broker that no longer leads, according to the metadata."""
+        """Return whether the in-flight batches went to a broker that, according to the metadata, is no longer
+        the leader.
+        """
         leader = queue.view.leader
         return (
             leader != NO_LEADER and queue.connection is not None and queue.connection.peer.broker_id != leader
@@ -479,8 +497,11 @@ class Sender:
     # -- deleted topics --------------------------------------------------------------------------------------
 
     def _leave(self, queue: PartitionQueue) -> None:
-        """The topic was deleted: let the one that has its name now take over what is not acknowledged. In a
-        transaction that may lose what the deleted one has acknowledged, so then it fails."""
+        """Move the unacknowledged batches of a deleted topic to the recreated topic of the same name.
+
+        A transaction fails instead if the deleted topic has acknowledged any of its records, because those
+        records are lost.
+        """
         if queue.is_empty():
             return
         topic = queue.view.topic
@@ -514,14 +535,14 @@ class Sender:
         self._advance(heir)
 
     def _has_acknowledged(self, queue: PartitionQueue) -> bool:
-        """Whether any partition of the same topic has acknowledged something in this transaction."""
+        """Return whether any partition of the same topic has acknowledged a batch in this transaction."""
         topic_id = queue.view.topic_id
         return any(
             each.window.has_acknowledged for view, each in self._by_view.items() if view.topic_id == topic_id
         )
 
     async def _look_for(self, topic: str) -> None:
-        """Find out whether there is a topic of that name again."""
+        """Check whether a deleted topic has been recreated, and resume or fail its waiting queues."""
         failure: RaftlogError | None = None
         try:
             await self._load_topic(topic, self._delivery_timeout_s)
@@ -530,7 +551,9 @@ class Sender:
         self.leave_deleted(topic, failure)
 
     def leave_deleted(self, topic: str, failure: RaftlogError | None = None) -> None:
-        """It is known now which topic has this name, or why that cannot be found out."""
+        """Resume the waiting queues of a deleted topic after its lookup, or fail them if the lookup
+        failed.
+        """
         for queue in self._orphans.pop(topic, ()):
             queue.waiting = False
             if failure is None:
@@ -544,8 +567,9 @@ class Sender:
     # -- identity --------------------------------------------------------------------------------------------
 
     def _begin_window(self, queue: PartitionQueue) -> bool:
-        """Get the partition a producer id and epoch; False while there is none, or if there is nothing to
-        send."""
+        """Set up the partition's producer id and epoch. Return False if none is available yet or there is
+        nothing to send.
+        """
         window = queue.window
         identities = self._identities
         assert identities is not None, "with acks=0 there is no window"
@@ -572,7 +596,7 @@ class Sender:
             return False
         window.begin(*begun)
         if self._transactional:
-            queue.target = None  # it names the transaction before, which is another one now
+            queue.target = None  # the cached target refers to the previous transaction's commit
         return True
 
     def _obtained(self, queue: PartitionQueue, error: RaftlogError | None) -> None:
@@ -593,14 +617,14 @@ class Sender:
 
     def _fail(self, batch: ProducerBatch, error: BaseException) -> None:
         if batch.done:
-            return  # it failed with its transaction
-        in_doubt = batch.in_doubt and not self._transactional  # nobody reads what is aborted
+            return  # it already failed together with its transaction
+        in_doubt = batch.in_doubt and not self._transactional  # a failed transaction's records are aborted
         if isinstance(error, RaftlogError) and in_doubt and not error.indeterminate:
             cause = error
             error = type(cause)(cause.message, **{**cause.details, "indeterminate": True})
             error.__cause__ = cause
         if not self._transactional:
-            batch.error = error  # a thread may be reading the failures for a flush just now
+            batch.error = error  # set early: a flushing thread may read self.failed at any time
             self.failed.add(batch)
         self._settle(batch, NO_OFFSET, error)
         if self._identities is not None:

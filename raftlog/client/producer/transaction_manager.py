@@ -1,19 +1,21 @@
 """The producer's side of transactions: which call is allowed when, and the requests to the coordinator.
 
-``transaction_states`` shows the states, ``raftlog.broker.coordinators.transaction_coordinator`` the protocol.
-The rules of the producer's side:
+``transaction_states`` shows the states, and ``raftlog.broker.coordinators.transaction_coordinator`` describes
+the protocol. The producer follows these rules:
 
-- Nothing is sent to a partition before the coordinator has enlisted it in the transaction. Partitions that
-  need it while an enlist request is in flight go into the next request; their records are collected in
-  batches meanwhile.
-- If transactions follow each other closely, the commit of one also begins the next, with the same partitions
-  and groups. These may not have the markers of the first yet. The records of the next transaction need not
-  wait for that, because they carry the commit along. If the next transaction is not used, it is aborted.
-- Each transaction has its own identity, which the end of the one before returns. So a failed batch fails its
-  own transaction and no other, and no batch is ever sent again under another identity (Redpanda issue 3039):
-  all unsettled batches fail, the transaction is aborted, and partitions refuse what arrives late.
-- A commit that is not answered is requested again, unchanged, until the caller's timeout. The coordinator's
-  answer does not depend on how often it was asked.
+- Nothing is sent to a partition until the coordinator has enlisted it in the transaction (like Kafka's
+  AddPartitionsToTxn). Partitions that need enlisting while an enlist request is in flight go into the next
+  request, and their records are batched in the meantime.
+- If transactions follow each other closely, each commit also begins the next transaction, with the same
+  partitions and groups. These may not have the first transaction's markers yet. The next transaction's
+  records need not wait for the markers, because they carry the commit with them. If the next transaction is
+  not used, it is aborted.
+- Each transaction has its own identity (producer id and epoch), which is returned when the previous one ends.
+  A failed batch therefore fails only its own transaction, and no batch is ever resent under another identity
+  (Redpanda issue 3039). Instead, all outstanding batches fail, the transaction is aborted, and partitions
+  reject late arrivals.
+- A commit that gets no response is retried, unchanged, until the caller's timeout. The commit request is
+  idempotent.
 """
 
 from __future__ import annotations
@@ -63,20 +65,25 @@ R = TypeVar("R", bound=msgspec.Struct)
 Positions: TypeAlias = Mapping[TopicPartition, tuple[int, int]]
 
 ABORT_TIMEOUT_S: Final = 10.0
-"""How long to wait for an abort. The coordinator aborts the transaction anyway when its timeout is over."""
+"""How long to wait for an abort. The coordinator aborts the transaction anyway when it times out."""
 LEAVE_TIMEOUT_S: Final = 1.0
-"""How long closing a producer waits for the abort of a transaction that was not used."""
+"""How long closing a producer waits for the abort of a transaction that was begun in advance but never
+used.
+"""
 FOLLOWS_S: Final = 1.0
-"""If a transaction ends within this time after the one before, its commit also begins the next one, which has
-to be used within the same time. At most a tenth of the transaction's timeout, because that already runs."""
+"""If a transaction ends within this time of the previous one, its commit also begins the next transaction,
+which must then be used within the same time. The time is capped at a tenth of the transaction timeout,
+because that timeout is already running.
+"""
 
 _MISSING_PAUSE_S: Final = 0.1
-"""After this time a coordinator is asked again that did not know a partition."""
+"""The backoff before retrying an enlist request after the coordinator did not know one of the partitions."""
 
 
 class OffsetsOwner(Protocol):
-    """Whoever may commit offsets of a group: one of its members (``MemberIdentity``), or, while the group has
-    no members, anybody (``EmptyGroupCommitter``)."""
+    """An object that may commit a group's offsets: a member (``MemberIdentity``), or any client while the
+    group has no members (``EmptyGroupCommitter``).
+    """
 
     @property
     def group(self) -> str:
@@ -87,31 +94,32 @@ class OffsetsOwner(Protocol):
 
 
 class TaskOwner(NamedTuple):
-    """Whoever takes tasks from a queue."""
+    """Identifies a worker and the queue from which it takes tasks."""
 
     topic: str
     topic_id: bytes
-    """The next topic of that name has other tasks at the same offsets."""
+    """The topic's id. It is needed because a recreated topic has different tasks at the same offsets."""
     group: str
     worker: str
 
 
 class FinishedTasks(NamedTuple):
-    """Tasks of one partition that are finished."""
+    """The tasks of one partition that a transaction finishes."""
 
     tasks: PackedRuns
     newest_term: int
-    """Term of the newest of these records."""
+    """The Raft term of the newest of these tasks' records."""
 
 
 class TransactionManager:
-    """The transactions of one producer, one after another. Used on the loop only.
+    """Runs the transactions of one producer, one after another. Used only on the event loop.
 
     Args:
-        cluster: the client that sends the requests.
-        transactional_id: identifies the producer across restarts.
-        timeout_ms: the coordinator aborts a transaction that is open for longer.
-        request_timeout_s: limit for enlisting, and for other requests without a timeout of their own.
+        cluster: The client that sends the requests.
+        transactional_id: Identifies the producer across restarts.
+        timeout_ms: The coordinator aborts a transaction that stays open for longer than this.
+        request_timeout_s: The timeout for enlisting partitions, and for other requests without their own
+            timeout.
     """
 
     transactional = True
@@ -122,7 +130,7 @@ class TransactionManager:
         self.transactional_id = transactional_id
         self.state = State.NEW
         self.error: RaftlogError | None = None
-        """Why the state is FAILED or DEAD."""
+        """The error that caused the state FAILED or DEAD."""
         self._cluster = cluster
         self._timeout_ms = timeout_ms
         self._request_timeout_s = request_timeout_s
@@ -131,10 +139,13 @@ class TransactionManager:
         """The partition of ``__transactions`` whose leader is the coordinator."""
         self._identity = Identity(-1, -1)
         self._begun = False
-        """The coordinator may have a transaction open. In state READY that is the next one."""
+        """True if the coordinator may have an open transaction. In state READY, this is the next transaction,
+        which the last commit began in advance.
+        """
         self.before: CommittedBefore | None = None
-        """The commit that has begun this transaction: see
-        :class:`raftlog.client.producer.producer_identity.IdentitySource`."""
+        """The previous transaction's commit, if that commit also began this transaction. See
+        :class:`raftlog.client.producer.producer_identity.IdentitySource`.
+        """
         self._follows_s = min(FOLLOWS_S, timeout_ms / 10_000)
         self._ended_at = -inf
         self._giving_back: asyncio.Task[None] | None = None
@@ -144,18 +155,18 @@ class TransactionManager:
         """The partitions that this transaction writes to."""
         self._staged_groups: dict[str, None] = {}
         self._previous_partitions: dict[PartitionView, None] = {}
-        """The partitions that the transaction before has written to."""
+        """The partitions that the previous transaction wrote to."""
         self._queues: set[PartitionView] = set()
-        """Partitions that are enlisted because the transaction finishes tasks there."""
+        """The partitions that are enlisted because the transaction finishes queue tasks in them."""
         self._finished_in: dict[PartitionView, None] = {}
-        """Those of them in which it has done so."""
+        """The partitions in which the transaction has actually finished tasks."""
         self._previous_queues: dict[PartitionView, None] = {}
         self._when_committed: list[Callable[[], None]] = []
         self._wanted: dict[PartitionView, Obtained] = {}
         self._wanted_queues: dict[PartitionView, asyncio.Future[None]] = {}
         self._wanted_groups: dict[str, asyncio.Future[None]] = {}
         self.ending: asyncio.Task[Any] | None = None
-        """The task that commits or aborts at the moment."""
+        """The task that is currently committing or aborting, if any."""
         self._enlisting: asyncio.Task[None] | None = None
         self._staging: set[asyncio.Task[None]] = set()
 
@@ -167,15 +178,16 @@ class TransactionManager:
     # -- states ----------------------------------------------------------------------------------------------
 
     def _move(self, to: State, *expected: State) -> None:
-        """Change the state. If it is none of those expected, raise InvalidTransaction, or why the state is
-        DEAD."""
+        """Change to state ``to``. If the current state is not one of ``expected``, raise the error from
+        :meth:`_refusal`.
+        """
         if self.state not in expected:
             raise self._refusal()
         ensure(to in TRANSITIONS[self.state], self.state, to)
         self.state = to
 
     def _refusal(self) -> RaftlogError:
-        """Make the error for a call that the present state does not allow."""
+        """Build the error for a call that the current state does not allow."""
         if self.state is State.FAILED:
             return self._failure()
         if self.state is State.DEAD:
@@ -188,7 +200,7 @@ class TransactionManager:
         return InvalidTransaction(f"the producer of {self.transactional_id!r} {self.state.value}", **hint)
 
     def _failure(self) -> RaftlogError:
-        """Make the error of a transaction that has failed and has to be aborted."""
+        """Build the error for a transaction that has failed and must be aborted."""
         error = self.error
         assert error is not None, "a transaction fails for a reason"
         if isinstance(error, (TransactionAborted, PermissionDenied)):
@@ -206,11 +218,11 @@ class TransactionManager:
             raise self._refusal()
 
     def begin(self) -> bool:
-        """Begin a transaction; False if :meth:`recover` has to come first.
+        """Begin a transaction. Return False if :meth:`recover` must be called first.
 
         Raises:
-            InvalidTransaction: there is an open transaction.
-            RaftlogError: this producer cannot be used any more.
+            InvalidTransaction: A transaction is already open.
+            RaftlogError: This producer can no longer be used.
         """
         if self.state in (State.NEW, State.FAILED) or self._giving_back is not None:
             return False
@@ -221,15 +233,16 @@ class TransactionManager:
         return True
 
     async def recover(self, timeout: float) -> None:
-        """Initialise the transactional id, or abort the transaction before if it failed or was not used, so
-        that the next one can begin.
+        """Prepare for the next transaction: initialise the transactional id, or abort a failed or unused
+        transaction.
 
         Args:
-            timeout: seconds.
+            timeout: The timeout in seconds.
 
         Raises:
-            ProducerFenced, ConfigError: this producer cannot have transactions any more.
-            ConnectionLost, RequestTimeout, ConcurrentTransactions: it was not done in time; try again.
+            ProducerFenced, ConfigError: This producer can no longer run transactions.
+            ConnectionLost, RequestTimeout, ConcurrentTransactions: The operation did not finish in time. Try
+            again.
         """
         if self._giving_back is not None:
             await asyncio.wait([self._giving_back], timeout=timeout)
@@ -254,23 +267,27 @@ class TransactionManager:
     # -- for the sender --------------------------------------------------------------------------------------
 
     def begin_window(self, view: PartitionView) -> tuple[Identity, int] | None:
-        """See :class:`raftlog.client.producer.producer_identity.IdentitySource`."""
+        """Return the transaction's identity and sequence number 0, or None if the partition is not enlisted
+        yet.
+        """
         if view not in self._members:
             return None
         self._written[view] = None
         return self._identity, 0
 
     def obtain(self, view: PartitionView, is_wanted: Callable[[], bool], obtained: Obtained) -> None:
-        """Enlist a partition."""
+        """Start enlisting a partition in the transaction, and call ``obtained`` when that is done."""
         ensure(view not in self._wanted, "a partition asks once")
         self._wanted[view] = obtained
         self._enlist_soon()
 
     def broken(self, identity: Identity | None) -> None:
-        """Do nothing: the batch that failed has failed the transaction already."""
+        """Do nothing, because the failed batch has already failed the transaction."""
 
     def failed(self, error: BaseException) -> None:
-        """Fail the transaction, which can only be aborted now, and all of its unsettled batches."""
+        """Fail the transaction and all of its outstanding batches. The transaction can then only be
+        aborted.
+        """
         if self.state not in (State.OPEN, State.COMMITTING):
             return
         if not isinstance(error, RaftlogError):
@@ -287,7 +304,9 @@ class TransactionManager:
         self._sender.abandon(error)
 
     def close(self, sequences: object) -> None:
-        """Stop. The identity of a transaction is of no use to other producers."""
+        """Stop the manager. A transaction's identity is not returned to the pool, because other producers
+        cannot use it.
+        """
         self.state = State.DEAD
         self.error = self.error or Closed("the producer is closed")
         for task in self._tasks():
@@ -301,7 +320,7 @@ class TransactionManager:
         for task in tasks:
             task.cancel()
         if tasks:
-            await asyncio.wait(tasks)  # their other callbacks were added earlier, and have run too
+            await asyncio.wait(tasks)  # their done callbacks were added earlier, so they have run too
 
     # -- enlisting -------------------------------------------------------------------------------------------
 
@@ -311,14 +330,15 @@ class TransactionManager:
             self._enlisting.add_done_callback(self._enlisted)
 
     async def _enlist(self) -> None:
-        """Enlist the partitions and groups that wait for it, until none is left.
+        """Enlist all partitions and groups that are waiting to join the transaction.
 
-        The first request also names the partitions to which the transaction before has written. Most likely
-        this one writes to them too, which saves a round trip. If it does not, it costs an unnecessary
-        marker.
+        The first request also includes the partitions that the previous transaction wrote to. This
+        transaction will probably write to them too, which saves a round trip. A wrong guess only costs an
+        unnecessary marker.
 
-        A coordinator that does not know a partition may have older metadata than this client, or newer ones,
-        in which its topic is deleted."""
+        If the coordinator does not know a partition, its metadata is either older than this client's, or
+        newer and without the deleted topic.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._request_timeout_s
         usual = [view for view in self._previous_partitions if not view.deleted and view not in self._members]
@@ -338,8 +358,8 @@ class TransactionManager:
                 await self._ask_to_enlist(views, groups, queue_views)
             except (UnknownReplica, PermissionDenied) as error:
                 if usual or usual_queues:
-                    # a partition of the transaction before is gone, or the user may not write to it any more,
-                    # and this transaction may not need it
+                    # A partition of the previous transaction may be deleted or no longer writable. Retry
+                    # without those partitions, because this transaction may not need them.
                     usual, usual_queues = [], []
                 elif isinstance(error, PermissionDenied) or loop.time() >= deadline:
                     raise
@@ -363,8 +383,10 @@ class TransactionManager:
                 future.set_result(None)
 
     def _drop_deleted(self) -> bool:
-        """Enlist no partitions of deleted topics; return whether there were any. The sender has others to
-        write to."""
+        """Stop trying to enlist partitions of deleted topics, and return whether there were any.
+
+        The sender then redirects their batches to the recreated topic, or fails them.
+        """
         written = [view for view in self._wanted if view.deleted]
         for view in written:
             self._wanted.pop(view)(None)
@@ -397,7 +419,7 @@ class TransactionManager:
         if self.state in (State.OPEN, State.COMMITTING):
             if (
                 self._wanted or self._wanted_groups or self._wanted_queues
-            ):  # added after the task's last check
+            ):  # requested after the enlisting task's last check
                 self._enlist_soon()
             return
         wanted, self._wanted = self._wanted, {}
@@ -411,13 +433,14 @@ class TransactionManager:
     # -- offsets of a group ----------------------------------------------------------------------------------
 
     def stage(self, member: OffsetsOwner, positions: Positions) -> asyncio.Task[None]:
-        """Add offsets of a group to the transaction. ``commit`` waits until they are added; if that fails,
-        the transaction fails.
+        """Start adding a group's offsets to the transaction.
+
+        ``commit`` waits until the offsets are added. If adding them fails, the transaction fails.
 
         Args:
-            member: whoever commits the offsets.
-            positions: for each partition the next offset, and the leader epoch of the record before it. The
-                member has been assigned these partitions since it read those records.
+            member: The group member (or other committer) that commits the offsets.
+            positions: For each partition, the next offset and the leader epoch of the preceding record. The
+                member must have owned these partitions continuously since it read those records.
         """
         if self.state is not State.OPEN:
             raise self._refusal()
@@ -427,14 +450,15 @@ class TransactionManager:
         return task
 
     async def fail(self, error: RaftlogError) -> None:
-        """Fail the transaction, because something is missing without which it must not commit."""
+        """Fail the transaction with this error, because something that it must include could not be added."""
         self.failed(error)
 
     async def send_offsets(self, member: OffsetsOwner, positions: Positions) -> None:
-        """Add offsets as :meth:`stage` does, and wait for it. The consumer may do anything afterwards.
+        """Add offsets like :meth:`stage`, and wait until they are added. The consumer is then free to
+        continue.
 
         Raises:
-            TransactionAborted: the offsets cannot be added; the error's cause tells why.
+            TransactionAborted: The offsets could not be added. The error's cause gives the reason.
         """
         await asyncio.wait([self.stage(member, positions)])
         self.raise_failure()
@@ -446,7 +470,7 @@ class TransactionManager:
             view = await self._cluster.partition(topic, partition, timeout=timeout)
             offsets.append(GroupOffset(view.topic_id, partition, offset, leader_epoch))
         if member.group not in self._groups:
-            await self._cluster.topic(GROUPS_TOPIC, timeout=timeout)  # brokers create it when clients ask
+            await self._cluster.topic(GROUPS_TOPIC, timeout=timeout)  # the lookup creates the topic if needed
             enlisted = self._wanted_groups.get(member.group)
             if enlisted is None:
                 enlisted = self._wanted_groups[member.group] = asyncio.get_running_loop().create_future()
@@ -475,13 +499,15 @@ class TransactionManager:
     def finish(
         self, owner: TaskOwner, tasks: Mapping[int, FinishedTasks], committed: Callable[[], None]
     ) -> asyncio.Task[None]:
-        """Let the transaction finish tasks. ``commit`` waits until all leaders have noted it; if one refuses,
-        the transaction fails.
+        """Start finishing queue tasks as part of the transaction.
+
+        ``commit`` waits until all partition leaders have recorded this. If one rejects it, the transaction
+        fails.
 
         Args:
-            owner: whoever has the tasks.
-            tasks: partition -> tasks.
-            committed: called when the transaction has committed.
+            owner: The worker that holds the tasks.
+            tasks: The tasks, by partition.
+            committed: Called when the transaction has committed.
         """
         if self.state is not State.OPEN:
             raise self._refusal()
@@ -494,10 +520,10 @@ class TransactionManager:
     async def finish_tasks(
         self, owner: TaskOwner, tasks: Mapping[int, FinishedTasks], committed: Callable[[], None]
     ) -> None:
-        """Do that, and wait for it.
+        """Finish tasks like :meth:`finish`, and wait until all partition leaders have recorded this.
 
         Raises:
-            TransactionAborted: the tasks cannot be finished; the error's cause tells why.
+            TransactionAborted: The tasks could not be finished. The error's cause gives the reason.
         """
         await asyncio.wait([self.finish(owner, tasks, committed)])
         self.raise_failure()
@@ -539,10 +565,10 @@ class TransactionManager:
     async def _partitions_of(
         self, owner: TaskOwner, tasks: Mapping[int, FinishedTasks]
     ) -> dict[int, PartitionView]:
-        """Where these tasks are.
+        """Return the partitions that hold these tasks, by index.
 
         Raises:
-            TaskLost: their topic was deleted.
+            TaskLost: The tasks' topic was deleted.
         """
         try:
             topic = await self._cluster.same_topic(
@@ -566,20 +592,20 @@ class TransactionManager:
     # -- the end ---------------------------------------------------------------------------------------------
 
     async def commit(self, timeout: float | None) -> None:
-        """Deliver all records, then commit. May be called again while the outcome is in doubt.
+        """Deliver all records, then commit. This may be called again while the outcome is in doubt.
 
         Args:
-            timeout: seconds for the commit request; deliveries have a limit of their own. Default:
-                ``delivery_timeout_ms``.
+            timeout: The timeout for the commit request, in seconds. The default is ``delivery_timeout_ms``.
+                Deliveries have their own limit.
 
         Raises:
-            TransactionAborted: (also TransactionTimedOut) nobody will read any of it; :meth:`abort` has to
-                come next.
-            CommitInDoubt: the coordinator did not answer in time.
-            ProducerFenced, UnknownTransactionalId: this producer cannot be used any more. If
-                ``indeterminate``, the transaction may have been committed before.
+            TransactionAborted: The transaction failed or timed out (TransactionTimedOut), and none of its
+                records will be read. :meth:`abort` must be called next.
+            CommitInDoubt: The coordinator did not respond in time.
+            ProducerFenced, UnknownTransactionalId: This producer can no longer be used. If the error is
+                ``indeterminate``, the transaction may already have committed.
         """
-        doubtful = self.state is State.IN_DOUBT  # until an answer says what the first attempt did
+        doubtful = self.state is State.IN_DOUBT  # an earlier attempt may have committed
         self._move(State.COMMITTING, State.OPEN, State.IN_DOUBT)
         self.ending = asyncio.current_task()
 
@@ -610,7 +636,7 @@ class TransactionManager:
         self._finish(State.READY)
 
     def _commit_failed(self, error: BaseException, sent: bool, doubtful: bool) -> None:
-        """Set the state after a commit that was refused, cancelled or not answered."""
+        """Update the state after a commit that was rejected, was cancelled or got no response."""
         if self.state is not State.COMMITTING:
             return  # the transaction failed before the commit was requested
         if not isinstance(error, RaftlogError):
@@ -633,15 +659,15 @@ class TransactionManager:
             raise self._failure() from error
 
     async def abort(self, timeout: float | None) -> None:
-        """Fail all unsettled batches, and have the coordinator abort the transaction.
+        """Fail all outstanding batches, and ask the coordinator to abort the transaction.
 
         Args:
-            timeout: seconds; default: 10.
+            timeout: The timeout in seconds. The default is 10.
 
         Raises:
-            ConnectionLost, RequestTimeout: the coordinator did not answer in time. Abort again, or leave it
-                to the coordinator, which aborts the transaction when its timeout is over.
-            ProducerFenced, UnknownTransactionalId: this producer cannot be used any more.
+            ConnectionLost, RequestTimeout: The coordinator did not respond in time. Abort again, or let the
+                coordinator abort the transaction when it times out.
+            ProducerFenced, UnknownTransactionalId: This producer can no longer be used.
         """
         self._move(State.ABORTING, State.OPEN, State.FAILED)
         self.ending = asyncio.current_task()
@@ -684,7 +710,9 @@ class TransactionManager:
         self._ended_at = loop.time()
 
     def _finish(self, to: State) -> None:
-        """Reset what belongs to the finished transaction. If ``before`` is set, the next has begun."""
+        """Reset the finished transaction's state. If ``before`` is set, the commit has already begun the next
+        transaction.
+        """
         self._sender.end_windows()
         self._begun = self.before is not None
         self._members = set(self._written) if self._begun else set()
@@ -704,8 +732,11 @@ class TransactionManager:
     # -- an unused transaction -------------------------------------------------------------------------------
 
     def _abort_if_unused(self, identity: Identity) -> None:
-        """Abort the transaction that the last commit has begun, if the user has not begun it by now.
-        Otherwise operators would see it open, and the coordinator would wait for its timeout."""
+        """Abort the transaction that the last commit began in advance, if the user has not started using it.
+
+        Otherwise operators would see an open transaction, and the coordinator would keep it until its
+        timeout.
+        """
         if self.state is State.READY and self._begun and self._identity == identity:
             self._giving_back = self._cluster.spawn(self._abort_unused(ABORT_TIMEOUT_S))
 
@@ -725,11 +756,13 @@ class TransactionManager:
             self._giving_back = None
 
     async def clean_up_interrupted(self) -> None:
-        """Clean up after a call that was interrupted while it began, committed or aborted the last
-        transaction: wait for its end, and abort what is still open.
+        """Clean up after an interrupted begin, commit or abort.
+
+        Wait for that operation to finish, then retry an in-doubt commit or abort a transaction that is still
+        open.
 
         Raises:
-            RaftlogError: that is not possible now.
+            RaftlogError: The commit or abort failed.
         """
         if self.ending is not None:
             await asyncio.wait([self.ending])
@@ -739,8 +772,9 @@ class TransactionManager:
             await self.abort(None)
 
     async def leave(self) -> None:
-        """Prepare to close the producer: wait for a commit that is in flight, and abort the open transaction,
-        used or not."""
+        """Prepare to close the producer: wait for an in-flight commit, and abort any open transaction, even
+        an unused one.
+        """
         if self.ending is not None:
             await asyncio.wait([self.ending])
         if self.state in (State.OPEN, State.FAILED):
@@ -762,18 +796,22 @@ class TransactionManager:
 
 
 def _is_final(error: BaseException) -> TypeGuard[RaftlogError]:
-    """Whether the producer cannot be used any more after its transaction could not be aborted. It can when it
-    gets the permission back."""
+    """Return whether this error from an abort makes the producer permanently unusable.
+
+    PermissionDenied does not, because the permission may be restored.
+    """
     return isinstance(error, RaftlogError) and not error.retriable and not isinstance(error, PermissionDenied)
 
 
 def _is_retriable_but_missing(error: BaseException) -> bool:
-    """Whether another attempt may help; it does not if a partition no longer exists."""
+    """Return whether the error is retriable, excluding UnknownReplica because the partition may no longer
+    exist.
+    """
     return is_retriable(error) and not isinstance(error, UnknownReplica)
 
 
 def _again(error: RaftlogError, **details: bool) -> RaftlogError:
-    """Copy an error. One that is raised twice must not share its traceback."""
+    """Copy an error, so that raising it again does not share the original's traceback."""
     copy = type(error)(error.message, **{**error.details, **details})
     copy.__cause__ = error
     return copy

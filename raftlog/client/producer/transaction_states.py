@@ -10,8 +10,8 @@
                            |            v                 |
                            |          FAILED <------------+
                            |            | abort           |
-                           +-------- ABORTING <-- OPEN    +--> DEAD: fenced, or the id is gone (from any
-                           state)
+                           +-------- ABORTING <-- OPEN    +--> DEAD: fenced, or the id is gone
+                                                               (reachable from any state)
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ from typing import Final
 
 
 class State(enum.Enum):
-    """The state of a transactional producer; the value completes "the producer ..."."""
+    """The state of a transactional producer. Each value completes the phrase "the producer ..." in error
+    messages.
+    """
 
     NEW = "is not initialised"
     READY = "has no transaction open"

@@ -1,5 +1,5 @@
-"""The blocking producer, consumer and table: how threads use ``client.producer`` and ``client.consumer``, and
-wait for them.
+"""The blocking producer, consumer and table, which wrap the cores in ``client.producer`` and
+``client.consumer``.
 
-Begin with ``producer``.
+Start reading at ``producer``.
 """

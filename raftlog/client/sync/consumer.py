@@ -1,6 +1,7 @@
-"""The blocking consumer: how a thread uses and waits for ``client.consumer``.
+"""The blocking consumer, a thin wrapper that lets a thread drive and wait for the core in
+``client.consumer``.
 
-Records are taken and decoded on the caller's thread. The I/O thread only fetches them.
+The I/O thread only fetches records. They are taken from the buffer and decoded on the caller's thread.
 """
 
 from __future__ import annotations
@@ -40,17 +41,18 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 FOREVER_S: Final = 3600.0
-"""A wait without a timeout ends after so long and begins again, so that Ctrl-C is never held up for good."""
+"""A wait without a timeout is restarted after this time, so that Ctrl-C can never be blocked indefinitely."""
 
 
 def exclusive(
     *, joins: bool = False, while_taking: bool = False
 ) -> Callable[[Callable[Concatenate[Consumer, P], T]], Callable[Concatenate[Consumer, P], T]]:
-    """Decorates a method of the consumer that only one thread may call at a time.
+    """Return a decorator for consumer methods that only one thread may call at a time.
 
     Args:
-        joins: the method needs the partitions that the group has assigned, and waits for the first ones.
-        while_taking: a signal handler may call the method while a poll that it has interrupted takes records.
+        joins: Whether the method must first wait for the group's initial partition assignment.
+        while_taking: Whether a signal handler may call the method after interrupting a poll that was taking
+            records.
     """
 
     def decorate(method: Callable[Concatenate[Consumer, P], T]) -> Callable[Concatenate[Consumer, P], T]:
@@ -67,7 +69,7 @@ def exclusive(
                 if joins:
                     self._perform(self._core.join())
                 return method(self, *args, **kwargs)
-            finally:  # nothing is called here
+            finally:  # no function calls here, so that Ctrl-C cannot interrupt the cleanup
                 if not was_inside and use.user == me:
                     use.user = None
 
@@ -77,10 +79,11 @@ def exclusive(
 
 
 class Consumer(Handle, Generic[ValueT]):
-    """Reads records. Made by :meth:`raftlog.Log.consumer`.
+    """Reads records from topics. Created by :meth:`raftlog.Log.consumer`.
 
-    One thread may use it at a time; any thread may call ``close``. A partition is named ``(topic, number)``.
-    A method that takes several accepts them one after another or in a list."""
+    Only one thread may use a consumer at a time, but any thread may call ``close``. A partition is given as
+    ``(topic, number)``. Methods that take several partitions accept them as separate arguments or as a list.
+    """
 
     def __init__(
         self,
@@ -90,7 +93,7 @@ class Consumer(Handle, Generic[ValueT]):
         config: ConsumerConfig,
     ) -> None:
         super().__init__("consumer")
-        self._owner = owner  # the Log closes its connections when it is garbage-collected
+        self._owner = owner  # keep the Log alive: it closes its connections when garbage-collected
         io = self._io = client.io
         self._dependents = client.cluster.dependents
         self._core = ConsumerCore(client.cluster, config, topics, io.loop, io.loop.call_soon_threadsafe)
@@ -100,66 +103,72 @@ class Consumer(Handle, Generic[ValueT]):
         self._dependents.add(self._core)
 
     def poll(self, timeout: float = 1.0, max_records: int | None = None) -> list[Record[ValueT]]:
-        """Return the next records as soon as there are any, or none after ``timeout`` seconds.
+        """Return the next records as soon as there are any, or an empty list after ``timeout`` seconds.
 
-        In a group, partitions are taken over and given up during this call.
+        In a group, partitions are assigned and revoked during this call.
 
         Args:
-            timeout: seconds; 0: do not wait.
-            max_records: at most so many; default ``max_poll_records``.
+            timeout: The timeout in seconds. With 0 the call does not wait.
+            max_records: The maximum number of records to return. The default is ``max_poll_records``.
 
         Raises:
             Whatever a rebalance callback raises.
-            StaleMember: the partitions of these records went to another member. Only with auto commit.
-            DeserializationError: the record at the position cannot be deserialised; seek past it.
-            OffsetOutOfRange, LogTruncated: the log has no record at the position any more.
-            CorruptBatch, CorruptFrame: the next records are damaged.
-            UnknownTopic: the topic was deleted.
-            ConcurrentUse: another thread is using this consumer.
-            Closed: the consumer is closed, or another thread has closed it during this call.
+            StaleMember: The partitions of these records moved to another member. This happens only with auto
+                commit.
+            DeserializationError: The next record cannot be deserialised. Seek past it to continue.
+            OffsetOutOfRange, LogTruncated: The log no longer has a record at the consumer's position.
+            CorruptBatch, CorruptFrame: The next records are damaged.
+            UnknownTopic: The topic was deleted.
+            ConcurrentUse: Another thread is using this consumer.
+            Closed: The consumer is closed, or another thread closed it during this call.
         """
         core, held, use, me = self._core, self._assignment, self._use, get_ident()
         records_max = core.config.max_poll_records if max_records is None else check_count(max_records)
         was_inside = use.user == me
         try:
             taken = self._take(me, was_inside, timeout, partial(core.take, records_max))
-            held.undo = None  # now the caller has them: nothing is called from here on
+            held.undo = None  # hand the records over; no call may follow, or Ctrl-C could lose them
             return taken
         finally:
             if not was_inside and use.user == me:
                 use.user = None
 
     def poll_arrow(self, timeout: float = 1.0, max_records: int = ARROW_RECORDS) -> pa.Table:
-        """As :meth:`poll`, but returns a ``pyarrow.Table`` with the columns key, value (binary), topic,
-        partition, offset, timestamp (milliseconds, UTC; null if a producer gave none) and headers (lists of
-        pairs).
+        """Return the next records like :meth:`poll`, but as a ``pyarrow.Table``.
 
-        This takes little time per record if batches are large. The table has a chunk for each batch that was
-        read, and no rows if no record came. Needs ``raftlog[data]``. Calls may alternate with :meth:`poll`.
+        The columns are key, value (binary), topic, partition, offset, timestamp (milliseconds, UTC; null if
+        the producer gave none) and headers (lists of pairs).
+
+        The cost per record is low if batches are large. The table has one chunk per batch, and no rows if no
+        record arrived. This method requires ``raftlog[data]``, and may be mixed with calls to :meth:`poll`.
 
         Args:
-            timeout: seconds; 0: do not wait.
-            max_records: at most so many rows.
+            timeout: The timeout in seconds. With 0 the call does not wait.
+            max_records: The maximum number of rows.
 
         Raises:
-            ConfigError: pyarrow is not installed, or the consumer has a ``value_deserializer``: columns hold
-                values as bytes.
-            And as :meth:`poll`.
+            ConfigError: pyarrow is not installed, or the consumer has a ``value_deserializer`` (columns
+                always hold raw bytes).
+            Any error that :meth:`poll` raises.
         """
         use, me = self._use, get_ident()
         was_inside = use.user == me
         try:
             take = partial(self._core.take_columns, check_count(max_records))
             table = self._take(me, was_inside, timeout, take).table()
-            self._assignment.undo = None  # now the caller has it: nothing is called from here on
+            # hand the records over; no call may follow, or Ctrl-C could lose them
+            self._assignment.undo = None
             return table
         finally:
             if not was_inside and use.user == me:
                 use.user = None
 
     def _take(self, me: int, was_inside: bool, timeout: float, take: Callable[[], T]) -> T:
-        """What ``take`` returns, as soon as that is not empty. The caller is the consumer's user then, and
-        has to set ``assignment.undo`` to None when it hands the records out."""
+        """Call ``take`` until it returns records or the timeout expires, and return its result.
+
+        Afterwards the calling thread has exclusive use of the consumer. The caller must set
+        ``assignment.undo`` to None when it hands the records to the user.
+        """
         deadline = Deadline(timeout if type(timeout) is float else check_timeout(timeout))
         if not self._usable:
             self._check_open()
@@ -180,7 +189,7 @@ class Consumer(Handle, Generic[ValueT]):
                 self._perform(core.in_group.commit_taken())
             if taken or deadline.over():
                 return taken
-            held.undo = None  # nothing was taken
+            held.undo = None  # no records were taken, so there is nothing to put back
             block_until(partial(core.when_arrived, seen), deadline.left())
 
     def _enter(self, me: int) -> None:
@@ -192,7 +201,7 @@ class Consumer(Handle, Generic[ValueT]):
         use.enter(me)
 
     def _perform(self, actions: Actions[T]) -> T:
-        """Carry out actions, one after another, and return what their generator returns."""
+        """Perform each action that the generator yields, and return the generator's return value."""
         try:
             action = next(actions)
             while True:
@@ -225,7 +234,7 @@ class Consumer(Handle, Generic[ValueT]):
                 return self._io.call(action)
 
     def __iter__(self) -> Iterator[Record[ValueT]]:
-        """As :meth:`records` without arguments."""
+        """Iterate over the records until the consumer is closed. See :meth:`records`."""
         return self.records()
 
     def records(
@@ -233,70 +242,78 @@ class Consumer(Handle, Generic[ValueT]):
     ) -> Iterator[Record[ValueT]]:
         """Iterate over the records, one by one.
 
-        The iteration ends when the consumer is closed. If another thread closes it, records that auto commit
-        has committed already are still returned. An exception that interrupts ``next``, such as Ctrl-C, does
-        not end the iteration.
+        The iteration ends when the consumer is closed. If another thread closes it, records that were already
+        auto-committed are still returned. An exception that interrupts ``next``, such as Ctrl-C, does not end
+        the iteration.
 
         Args:
-            until: "end": stop where the partitions end when the first record is asked for; partitions that
-                are assigned later, where they end then. A member of a group first waits for its share, which
-                other members may have to give up. If there are more members than partitions, the share may be
-                nothing, and the iteration ends at once. None: go on for ever.
-            idle_timeout: stop when no record has come for so many seconds.
+            until: Pass "end" to stop at the end offsets that the partitions have when the first record is
+                requested. For a partition that is assigned later, its end offset at that time is used. A
+                group member first waits for its share of the partitions, which other members may have to give
+                up. If there are more members than partitions, that share may be empty, and the iteration ends
+                immediately. With None the iteration continues forever.
+            idle_timeout: Stop when no record has arrived for this many seconds.
 
         Raises:
-            ConfigError: ``until`` is something else.
-            And as :meth:`poll`, except for Closed.
+            ConfigError: ``until`` is neither "end" nor None.
+            Any error that :meth:`poll` raises, except Closed.
         """
         return Records(self, until, idle_timeout)
 
     def assignment(self) -> list[TopicPartition]:
-        """The partitions that this consumer reads, in order. In a group this waits until the first ones are
-        assigned. Any thread may call it."""
+        """Return the sorted partitions that this consumer reads.
+
+        In a group, this method waits for the initial assignment. Any thread may call it.
+        """
         if self._usable:
             self._perform(self._core.wait_for_assignment())
         return self._core.assigned()
 
     @exclusive(joins=True)
     def position(self, partition: PartitionName) -> int:
-        """The offset of the next record that this consumer will return."""
+        """Return the offset of the next record that this consumer will return from a partition."""
         return self._perform(self._core.position(partition))
 
     @exclusive(joins=True)
     def seek(self, partition: PartitionName, offset: int) -> None:
-        """Continue at an offset. Whether it exists shows at the next poll (see ``auto_offset_reset``)."""
+        """Continue reading at an offset. The offset is not validated until the next poll (see
+        ``auto_offset_reset``).
+        """
         self._core.seek(partition, offset)
 
     @exclusive(joins=True)
     def seek_to_beginning(self, *partitions: PartitionNames) -> None:
-        """Continue at the first record of these partitions, or of all."""
+        """Continue reading at the first record of these partitions (default: all assigned partitions)."""
         self._core.seek_to_beginning(partitions)
 
     @exclusive(joins=True)
     def seek_to_end(self, *partitions: PartitionNames) -> None:
-        """Continue behind the last record of these partitions, or of all, so that only new records come.
+        """Skip to the end of these partitions (default: all assigned partitions), to read only new records.
 
-        The offset is looked up when it is needed; :meth:`position` needs it.
+        The end offset is looked up lazily, for example when you call :meth:`position`.
         """
         self._core.seek_to_end(partitions)
 
     @exclusive(joins=True)
     def seek_to_time(self, timestamp: int | datetime, *partitions: PartitionNames) -> None:
-        """Continue at the first record of that time or later, in these partitions or in all; at the end if
-        there is none.
+        """Continue reading at the first record at or after a time, or at the end if there is no such record.
+
+        If no partitions are given, this applies to all assigned partitions.
 
         Args:
-            timestamp: milliseconds since the epoch, or an aware datetime.
+            timestamp: Milliseconds since the epoch, or an aware datetime.
         """
         self._perform(self._core.seek_to_time(timestamp, partitions))
 
     @exclusive(joins=True)
     def seek_to_committed(self, *partitions: PartitionNames) -> None:
-        """Continue at the offsets that the group has committed, in these partitions or in all. Records that
-        were returned since then come again.
+        """Continue reading at the group's committed offsets in these partitions (default: all assigned
+        partitions).
+
+        Records that were returned since the last commit are returned again.
 
         Raises:
-            ConfigError: the consumer has no group.
+            ConfigError: The consumer has no group.
         """
         self._core.in_group.seek_to_committed(partitions)
 
@@ -307,17 +324,17 @@ class Consumer(Handle, Generic[ValueT]):
         """Commit offsets, and return when they are durable.
 
         Args:
-            offsets: partition -> offset of the next record to read, or (that, metadata). It is not checked
-                whether there is such a record; that shows when reading begins there (see
-                ``auto_offset_reset``). None: commit the positions behind all records that this consumer has
-                returned. Then partitions that the group has revoked are given up.
-            timeout: seconds.
+            offsets: Maps each partition to the offset of the next record to read, or to an (offset, metadata)
+                pair. The offsets are not validated until a consumer starts reading there (see
+                ``auto_offset_reset``). With None, the consumer commits its positions after all records that
+                it has returned, and then gives up any partitions that the group has revoked.
+            timeout: The timeout in seconds.
 
         Raises:
-            StaleMember: partitions went to another member, which reads from the offsets that were committed
-                before. Drop what you have of their records, and continue to poll.
-            ConfigError: the consumer has no group, or these are no offsets.
-            RequestTimeout, ConnectionLost: the offsets may have been committed; commit again.
+            StaleMember: Partitions moved to another member, which resumes at the previously committed
+                offsets. Discard the records that you hold from these partitions, and keep polling.
+            ConfigError: The consumer has no group, or the offsets are invalid.
+            RequestTimeout, ConnectionLost: The offsets may have been committed. Commit again.
         """
         self._perform(self._core.in_group.commit(offsets, check_timeout(timeout)))
         if offsets is None:
@@ -325,61 +342,68 @@ class Consumer(Handle, Generic[ValueT]):
 
     @exclusive(while_taking=True)
     def committed(self, partition: PartitionName) -> int | None:
-        """The offset that the group has committed of a partition, which may be another member's. None: there
-        is none.
+        """Return the group's committed offset for a partition, or None if there is none.
+
+        The partition may be assigned to another member.
 
         Raises:
-            UnstableOffsets: a transaction is about to commit one, and does not end.
+            UnstableOffsets: An open transaction has a pending offset for the partition, and did not end in
+                time.
         """
         found = self._io.call(self._core.in_group.committed(partition))
         return None if found is None else found.offset
 
     @exclusive(while_taking=True)
     def committed_metadata(self, partition: PartitionName) -> str | None:
-        """The metadata that was committed with that offset. None: there is no offset."""
+        """Return the metadata of the group's committed offset for a partition, or None if there is no such
+        offset.
+        """
         found = self._io.call(self._core.in_group.committed(partition))
         return None if found is None else found.metadata
 
     @property
     def member(self) -> MemberIdentity:
-        """Who this consumer is in its group now. Raises ConfigError if it has no group."""
+        """The consumer's current identity in its group. Raises ConfigError if it has no group."""
         return self._core.in_group.member.identity
 
     @exclusive(while_taking=True)
     def positions_for_commit(self) -> dict[TopicPartition, tuple[int, int]]:
-        """What :meth:`Transaction.send_offsets` commits: each partition's position, and the leader epoch of
-        the record before it.
+        """Return what :meth:`Transaction.send_offsets` commits: for each partition, the position and the
+        leader epoch of the preceding record.
 
         Raises:
-            StaleMember: partitions went to another member.
-            ConfigError: the consumer has no group.
+            StaleMember: Partitions moved to another member.
+            ConfigError: The consumer has no group.
         """
         return self._core.in_group.positions()
 
     @exclusive(joins=True)
     def pause(self, *partitions: PartitionNames) -> None:
-        """Return no records of these partitions, or of any, until they are resumed."""
+        """Stop returning records from these partitions (default: all assigned partitions) until they are
+        resumed.
+        """
         self._core.pause(partitions)
 
     @exclusive(joins=True)
     def resume(self, *partitions: PartitionNames) -> None:
-        """Return records of these partitions, or of all, again."""
+        """Resume returning records from these partitions (default: all assigned partitions)."""
         self._core.resume(partitions)
 
     @exclusive(joins=True)
     def lag(self) -> dict[TopicPartition, int]:
-        """How many records each partition has from the position on."""
+        """Return the number of records between the consumer's position and the end of each partition."""
         return self._perform(self._core.lag())
 
     def close(self) -> None:
-        """Stop reading, and leave the group. Any thread may call this. A poll that is waiting raises Closed,
-        and an iteration ends. Positions are committed only with ``auto_commit``, and not if an exception ends
-        the consumer's ``with`` block.
+        """Stop reading, and leave the group.
+
+        Any thread may call this method. A waiting poll raises Closed, and an iteration ends. Positions are
+        committed only with ``auto_commit``, and not if an exception ends the consumer's ``with`` block.
 
         ``on_revoked`` is called first, unless another thread is using the consumer.
 
         Raises:
-            Whatever ``on_revoked`` raises. The consumer is closed all the same.
+            Whatever ``on_revoked`` raises. The consumer is still closed.
         """
         try:
             if self._usable and self._core.rebalance is not None:
@@ -389,8 +413,10 @@ class Consumer(Handle, Generic[ValueT]):
                 self._io.call(self._dependents.close(self._core))
 
     def _end(self) -> None:
-        """See :class:`raftlog.client.cluster.process_client.Closable`."""
-        self._begin_close()  # the client closes the core
+        """Mark the consumer as closed at process exit. See
+        :class:`raftlog.client.cluster.process_client.Closable`.
+        """
+        self._begin_close()  # the ProcessClient closes the core afterwards
 
     def _about(self) -> str:
         return self._core.about()
@@ -419,7 +445,7 @@ class Consumer(Handle, Generic[ValueT]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is not None and self._core.rebalance is not None:
-            self._core.rebalance.auto_commits = False  # the records in hand were not processed
+            self._core.rebalance.auto_commits = False  # the last records may not have been processed
         self.close()
 
     def __del__(self) -> None:
@@ -428,7 +454,7 @@ class Consumer(Handle, Generic[ValueT]):
 
 
 class Records(Iteration, Iterator[Record]):
-    """The iterator of :meth:`Consumer.records`."""
+    """The iterator that :meth:`Consumer.records` returns."""
 
     __slots__ = ("_consumer",)
 
@@ -447,7 +473,7 @@ class Records(Iteration, Iterator[Record]):
                     record = self._core.deserialized(record)
                     if held.current is not each or each.cursor != at:
                         continue  # the deserializer, or a signal handler, has moved the position
-                each.cursor = at + 1  # now the caller has it: nothing is called from here on
+                each.cursor = at + 1  # hand the record over; no call may follow, or Ctrl-C could lose it
                 return record
             self._wait()
 
@@ -455,7 +481,7 @@ class Records(Iteration, Iterator[Record]):
         """Wait for the next records.
 
         Raises:
-            StopIteration: there are none.
+            StopIteration: The iteration has ended.
         """
         if self._ends_here():
             raise StopIteration
@@ -471,7 +497,7 @@ class Records(Iteration, Iterator[Record]):
             found = consumer._perform(self._find())
         except Closed:
             self._is_over = True
-        finally:  # nothing is called here
+        finally:  # no function calls here, so that Ctrl-C cannot interrupt the cleanup
             if not was_inside and use.user == me:
                 use.user = None
             if not found and use.iteration is self._me:

@@ -1,4 +1,5 @@
-"""The blocking producer: how a thread uses and waits for ``client.producer``.
+"""The blocking producer, a thin wrapper that lets a thread drive and wait for the core in
+``client.producer``.
 
 Records are encoded and buffered on the caller's thread. The I/O thread sends them.
 """
@@ -44,16 +45,16 @@ log = logging.getLogger("raftlog.client")
 
 
 class Producer(Handle):
-    """Sends records. Thread-safe; made by :meth:`raftlog.Log.producer`."""
+    """Sends records to topics. Thread-safe, and created by :meth:`raftlog.Log.producer`."""
 
     def __init__(self, owner: Connects, client: ProcessClient, config: ProducerConfig) -> None:
         super().__init__("producer")
-        self._owner = owner  # the Log closes its connections when it is garbage-collected
+        self._owner = owner  # keep the Log alive: it closes its connections when garbage-collected
         io = self._io = client.io
         self._core = ProducerCore(client.cluster, config, io.loop, io.loop.call_soon_threadsafe)
         self._begun: weakref.ref[Transaction] | None = None
-        """The newest transaction, unless it has ended."""
-        if self._core.transactions is not None:  # fences the producer that had the transactional id before
+        """A weak reference to the current transaction, or None if the last one has ended."""
+        if self._core.transactions is not None:  # fence the previous owner of the transactional id
             io.call(self._core.transactions.recover(self._core.max_block_s))
         elif ending.has_begun:
             self._end()
@@ -67,24 +68,27 @@ class Producer(Handle):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Delivery:
-        """Buffer one record. Blocks only while the buffer is full, or while the topic's partitions are looked
-        up for the first time.
+        """Buffer one record, and return its Delivery.
+
+        This method blocks only while the buffer is full, or while the topic's partitions are looked up for
+        the first time.
 
         Args:
-            topic: must exist.
-            value: bytes, or an argument of ``value_serializer``; None is a tombstone.
-            key: bytes, or an argument of ``key_serializer``. Records with equal keys go to the same
-                partition, in order.
-            headers: pairs of (str, bytes or None).
-            partition: send it there, whatever its key is.
-            timestamp_ms: milliseconds since the epoch; default: now.
+            topic: The name of an existing topic.
+            value: Bytes, or an object for ``value_serializer``. None is a tombstone.
+            key: Bytes, or an object for ``key_serializer``. Records with equal keys go to the same partition,
+                in order.
+            headers: Pairs of (str, bytes or None).
+            partition: Send the record to this partition, regardless of its key.
+            timestamp_ms: The timestamp in milliseconds since the epoch. The default is now.
 
         Raises:
-            InvalidRecord, SerializationError, RecordTooLarge: the record was not buffered.
-            UnknownTopic, InvalidTopic, UnknownPartition: there is no such topic or partition.
-            BufferFull: there was no room within ``max_block_ms``; in a Delivery's callback: there is none
-            now. InvalidTransaction: this producer has a transactional id, and no transaction is open. Closed,
-            UseAfterFork: this producer is closed, or belongs to the parent process.
+            InvalidRecord, SerializationError, RecordTooLarge: The record was not buffered.
+            UnknownTopic, InvalidTopic, UnknownPartition: The topic or partition does not exist.
+            BufferFull: The buffer stayed full for ``max_block_ms``. Inside a Delivery's callback, this is
+                raised without waiting.
+            InvalidTransaction: This producer has a transactional id, but no transaction is open.
+            Closed, UseAfterFork: This producer is closed, or belongs to the parent process.
         """
         if not self._usable:
             self._check_open()
@@ -132,23 +136,24 @@ class Producer(Handle):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> BatchDelivery:
-        """Buffer many records at once, which is several times faster than a ``send`` for each.
+        """Buffer many records at once, which is several times faster than calling ``send`` for each.
 
-        Without keys, whole batches go to one partition after another. With keys, each record goes to its
-        key's partition. All records get the same timestamp, and no headers.
+        Without keys, whole batches go to the partitions in rotation. With keys, each record goes to its key's
+        partition. All records get the same timestamp, and no headers.
 
         Args:
-            topic: must exist.
-            values: a list of values as for ``send``; an iterator of them, which is sent piece by piece; or a
-                column, which is an Arrow array or chunked array of binary or text (null is a tombstone), or a
-                numpy array, where ``values[i].tobytes()`` is a record's value. Columns need
-                ``raftlog[data]``, are not serialised, and take no Python call per row.
-            keys: as many keys, in either form; None: no record has a key.
-            partition: send all of them there.
-            timestamp_ms: milliseconds since the epoch; default: now.
+            topic: The name of an existing topic.
+            values: A list of values as for ``send``, an iterator of such values (which is sent in chunks), or
+                a column. A column is an Arrow array or chunked array of binary or string type (null is a
+                tombstone), or a numpy array in which ``values[i].tobytes()`` is a record's value. Columns
+                require ``raftlog[data]``, bypass the serializers, and need no Python call per row.
+            keys: One key per value, as a list or a column. With None, no record has a key.
+            partition: Send all records to this partition.
+            timestamp_ms: The timestamp in milliseconds since the epoch. The default is now.
 
         Raises:
-            As :meth:`send`. Before BufferFull, some of the batches may have been sent.
+            Any error that :meth:`send` raises. After BufferFull, some of the batches may already have been
+            sent.
         """
         self._check_open()
         if not self._usable:
@@ -163,7 +168,7 @@ class Producer(Handle):
         return BatchDelivery([self._buffer(each) for each in split])
 
     def _buffer(self, encoded: EncodedBatch) -> ProducerBatch:
-        """Buffer a batch. Blocks while there is no room."""
+        """Buffer an encoded batch, blocking while the buffer is full."""
         core = self._core
         deadline = Deadline(core.max_block_s)
         while (batch := core.buffer_batch(encoded)) is None:
@@ -171,10 +176,10 @@ class Producer(Handle):
         return batch
 
     def _send_encoded(self, topic: str, partition: int | None, encoded: bytes, records: int) -> BatchDelivery:
-        """Send a batch that another process has encoded. ``partition`` None: to any.
+        """Send a batch that another process has encoded. If ``partition`` is None, the producer chooses one.
 
         Raises:
-            As :meth:`send_batch`.
+            Any error that :meth:`send_batch` raises.
         """
         core = self._core
         if not core.knows_topic(topic):
@@ -182,14 +187,14 @@ class Producer(Handle):
         return BatchDelivery([self._buffer(core.encoded_elsewhere(topic, partition, encoded, records))])
 
     def transaction(self) -> Transaction:
-        """A new transaction. Readers of committed records see all of its records, or none::
+        """Create a transaction. Readers of committed records see either all of its records or none::
 
             with producer.transaction() as txn:
                 txn.send("orders", value)
                 txn.send_offsets(consumer)
 
         Raises:
-            ConfigError: this producer has no transactional id.
+            ConfigError: This producer has no transactional id.
         """
         self._check_open()
         self._manager  # noqa: B018  raises ConfigError if there is none
@@ -203,11 +208,12 @@ class Producer(Handle):
         """Send all buffered records now, and block until each is acknowledged or has failed.
 
         Args:
-            timeout: seconds; None: as long as it takes, which is at most ``delivery_timeout_ms``.
+            timeout: The timeout in seconds. With None, the wait is limited only by ``delivery_timeout_ms``.
 
         Raises:
-            DeliveryFailed: records have failed whose result nobody has asked for. Each is reported once.
-            RequestTimeout: some are still under way, and continue.
+            DeliveryFailed: Records have failed, and their results were never checked. Each failure is
+                reported once.
+            RequestTimeout: Some records are still in flight. Their delivery continues.
         """
         self._check_open()
         self._flush(timeout)
@@ -224,8 +230,10 @@ class Producer(Handle):
             raise core.not_delivered(sum(batch.count for batch in batches if not batch.done), timeout)
 
     def _count_unacknowledged(self) -> int:
-        """Count the records that are under way, and the failed ones that ``flush`` would report. This counts
-        as their report."""
+        """Count the records that are in flight, plus the failed records that ``flush`` would report.
+
+        The failures then count as reported, so ``flush`` does not raise them again.
+        """
 
         async def count() -> int:
             under_way = self._core.accumulator.count_unsettled()
@@ -238,13 +246,14 @@ class Producer(Handle):
         return self._io.call(count())
 
     def close(self, timeout: float | None = None) -> None:
-        """Flush, and drop the records that are not delivered after ``timeout`` seconds. An open transaction
-        is aborted. Closing twice does nothing.
+        """Flush and close the producer, dropping any records that are not delivered within ``timeout``
+        seconds.
 
-        If the calling thread is interrupted, closing continues in the background.
+        An open transaction is aborted. Closing twice does nothing. If the calling thread is interrupted,
+        closing continues in the background.
 
         Raises:
-            As :meth:`flush`.
+            Any error that :meth:`flush` raises.
         """
         core = self._core
         if core.closed or not self._is_of_this_process():
@@ -259,8 +268,11 @@ class Producer(Handle):
             core.raise_failures()
 
     def _end(self) -> None:
-        """See :class:`raftlog.client.cluster.process_client.Closable`. What is sent from now on is delivered
-        at once, for nobody would do it later."""
+        """Switch to synchronous delivery at process exit, because no later flush will happen.
+
+        A transactional producer is closed instead. See
+        :class:`raftlog.client.cluster.process_client.Closable`.
+        """
         self._usable = False
         self._closed = self._core.transactions is not None
 
@@ -274,7 +286,7 @@ class Producer(Handle):
     def _deliver_now(
         self, send: Callable[Concatenate[Producer, P], T], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Send with a producer that delivers it before this returns."""
+        """Call ``send`` on a temporary producer, and wait for delivery. This is used during process exit."""
         seconds = ending.patience.left()
         config = self._core.config.model_copy(update={"max_block_ms": int(seconds * 1000)})
         producer = Producer(self._owner, self._owner._connected(), config)
@@ -296,8 +308,9 @@ class Producer(Handle):
             self.close()
 
     def __del__(self) -> None:
-        """Deliver the buffered records in the background: a function may create a producer, send, and
-        return."""
+        """Deliver the buffered records in the background, so that a function can create a producer, send and
+        return.
+        """
         core: ProducerCore | None = getattr(self, "_core", None)
         if core is None or core.closed or not self._is_of_this_process():
             return
@@ -307,46 +320,51 @@ class Producer(Handle):
 
 
 class Transaction:
-    """One transaction of a producer; made by :meth:`Producer.transaction`. The end of its ``with`` block
-    commits it. An exception in the block aborts it, and is raised again."""
+    """One transaction of a producer, created by :meth:`Producer.transaction`.
+
+    Leaving the ``with`` block commits the transaction. An exception in the block aborts it and propagates.
+    """
 
     def __init__(self, producer: Producer) -> None:
         self._producer = producer
         self._interrupted = False
-        """The user's thread was interrupted in a call that changes the transaction. The next call has to find
-        out what that call has done."""
+        """True if the user's thread was interrupted in a call that changes the transaction. The next call
+        must then find out how far that call got.
+        """
         self._commit_unreported = False
-        """The transaction was committed, and the user does not know: the call was interrupted."""
+        """True if the commit succeeded, but the call was interrupted before it could return to the user."""
 
     def _run(self, work: Coroutine[Any, Any, None], keep: bool = False) -> None:
         try:
             self._producer._io.call(work, keep=keep)
         except RaftlogError:
             raise
-        except BaseException:  # raised again
+        except BaseException:  # such as Ctrl-C; re-raised below
             self._interrupted = True
             raise
 
     def begin(self) -> Self:
-        """Begin the transaction, as ``with`` does. If the one before has failed and is not aborted yet, it is
-        aborted first.
+        """Begin the transaction, as entering a ``with`` block does.
+
+        If the previous transaction failed and has not been aborted yet, it is aborted first.
 
         Raises:
-            InvalidTransaction: the producer has another transaction open.
-            ProducerFenced: another producer has taken over the transactional id.
-            ConnectionLost, RequestTimeout, ConcurrentTransactions: it did not begin within ``max_block_ms``.
+            InvalidTransaction: The producer has another open transaction.
+            ProducerFenced: Another producer has taken over the transactional id.
+            ConnectionLost, RequestTimeout, ConcurrentTransactions: The transaction could not begin within
+            ``max_block_ms``.
         """
         self._producer._check_open()
         self._run(self._begin())
         return self
 
     async def _begin(self) -> None:
-        """Runs on the event loop, like everything that changes a transaction."""
+        """Begin the transaction on the event loop, where all changes to a transaction are made."""
         producer, manager = self._producer, self._producer._manager
         if producer._begun is not None:
             before = producer._begun()
-            # A dropped transaction cannot be ended, and the user of an interrupted one may not know that it
-            # began.
+            # Clean up the previous transaction if the user cannot end it: either it was garbage-collected, or
+            # a call was interrupted and the user may not know that it began.
             if before is None or before._interrupted:
                 await manager.clean_up_interrupted()
         self._interrupted = self._commit_unreported = False
@@ -363,17 +381,18 @@ class Transaction:
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Delivery:
-        """As :meth:`Producer.send`. Readers of committed records see the record when the transaction has
-        committed.
+        """Buffer one record in the transaction, like :meth:`Producer.send`.
+
+        Readers of committed records see the record once the transaction has committed.
 
         Raises:
-            TransactionAborted, TransactionTimedOut, ProducerFenced, InvalidTransaction: the transaction
-                accepts no more records.
-            And as :meth:`Producer.send`.
+            TransactionAborted, TransactionTimedOut, ProducerFenced, InvalidTransaction: The transaction
+            accepts no more records.
+            Any error that :meth:`Producer.send` raises.
         """
         producer = self._producer
         begun = producer._begun
-        if begun is None or begun() is not self:  # as _is_current, without two calls for each record
+        if begun is None or begun() is not self:  # _is_current, inlined to save two calls per record
             self._check_current()
         return producer.send(topic, value, key, headers, partition, timestamp_ms)
 
@@ -385,22 +404,24 @@ class Transaction:
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> BatchDelivery:
-        """As :meth:`Producer.send_batch`."""
+        """Buffer many records in the transaction, like :meth:`Producer.send_batch`."""
         self._check_current()
         return self._producer.send_batch(topic, values, keys, partition, timestamp_ms)
 
     def send_offsets(self, consumer: Consumer) -> None:
-        """Commit the consumer's positions with the transaction: the records that it has returned count as
-        read if, and only if, the transaction commits.
+        """Commit the consumer's positions as part of the transaction.
+
+        The records that the consumer has returned count as consumed if, and only if, the transaction commits.
 
         Args:
-            consumer: a member of a group.
+            consumer: A consumer that is a member of a group.
 
         Raises:
-            StaleMember: the consumer was removed from the group, or has lost a partition: abort.
-            TransactionAborted: the coordinator has found the same, or the transaction has failed.
-            ConfigError: the consumer has no group.
-            InvalidTransaction: the transaction is not open.
+            StaleMember: The consumer was removed from the group, or has lost a partition. Abort the
+                transaction.
+            TransactionAborted: The coordinator found the consumer to be stale, or the transaction has failed.
+            ConfigError: The consumer has no group.
+            InvalidTransaction: The transaction is not open.
         """
         self._check_current()
         try:
@@ -411,34 +432,40 @@ class Transaction:
         self._producer._io.call(self._producer._manager.send_offsets(member, positions))
 
     def finish(self, *tasks: QueueTask) -> None:
-        """Finish tasks of a queue with the transaction: they are done if, and only if, it commits. If they
-        have a ``result``, it is written with them.
+        """Finish queue tasks as part of the transaction, so that they are done if, and only if, it commits.
+
+        The ``result`` of each task, if set, is written in the same transaction.
 
         Args:
-            tasks: as :class:`raftlog.Queue` has returned them.
+            tasks: Tasks returned by a :class:`raftlog.Queue`.
 
         Raises:
-            InvalidRecord, SerializationError, RecordTooLarge: a result cannot be written.
-            TaskLost: one of them is somebody else's, or has ended: abort.
-            TransactionAborted: a broker has found the same, or the transaction has failed.
-            InvalidTransaction: the transaction is not open.
+            InvalidRecord, SerializationError, RecordTooLarge: A result cannot be written.
+            TaskLost: One of the tasks now belongs to another worker, or has already ended. Abort the
+                transaction.
+            TransactionAborted: A broker found that a task was lost, or the transaction has failed.
+            InvalidTransaction: The transaction is not open.
         """
         self._check_current()
         self._producer._io.call(finish_in(self._producer._core, tasks))
 
     def commit(self, timeout: float | None = None) -> None:
-        """Deliver all records, and commit. When this returns, the commit is decided and durable. Readers of
-        committed records see them a moment later, when every partition has its marker.
+        """Deliver all records, and commit the transaction.
+
+        When this method returns, the commit is decided and durable. Readers of committed records see the
+        records a moment later, once the commit marker has reached each partition.
 
         Args:
-            timeout: seconds for the coordinator's answer; default: ``delivery_timeout_ms``.
+            timeout: Seconds to wait for the coordinator's response. The default is ``delivery_timeout_ms``.
 
         Raises:
-            TransactionAborted: (also TransactionTimedOut) readers of committed records will see none of its
-                records. The error's cause says why. Abort it, or just begin the next one.
-            CommitInDoubt: the coordinator has not answered; commit again to learn the outcome.
-            ProducerFenced: another producer has taken over the transactional id, and this transaction was
-                aborted. If the error is ``indeterminate``, it may have been committed before that.
+            TransactionAborted: The transaction failed or timed out (TransactionTimedOut), and readers of
+                committed records will see none of its records. The error's cause gives the reason. Abort the
+                transaction, or just begin the next one.
+            CommitInDoubt: The coordinator did not respond. Commit again to learn the outcome.
+            ProducerFenced: Another producer has taken over the transactional id, and this transaction was
+                aborted. If the error is ``indeterminate``, the transaction may have committed before the
+                takeover.
         """
         if self._commit_unreported:
             self._commit_unreported = False
@@ -458,15 +485,16 @@ class Transaction:
         self._producer._begun = None
 
     def abort(self, timeout: float | None = None) -> None:
-        """Abort the transaction: readers of committed records will see none of its records.
+        """Abort the transaction, so that readers of committed records see none of its records.
 
         Args:
-            timeout: seconds for the coordinator's answer; default: 10.
+            timeout: Seconds to wait for the coordinator's response. The default is 10.
 
         Raises:
-            ConnectionLost, RequestTimeout: the coordinator has not answered. Try again, or leave it to the
-                next ``begin`` or to the transaction's timeout.
-            ProducerFenced: another producer has taken over, and this transaction was aborted.
+            ConnectionLost, RequestTimeout: The coordinator did not respond. Try again, or let the next
+                ``begin`` or the transaction's timeout abort it.
+            ProducerFenced: Another producer has taken over the transactional id, and this transaction was
+                aborted.
         """
         self._check_current()
         self._run(self._abort(timeout), keep=True)
@@ -494,7 +522,7 @@ class Transaction:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if not self._is_current():
-            return  # the block has ended it
+            return  # the with block already committed or aborted
         try:
             if error is not None:
                 self._abort_quietly()
@@ -505,12 +533,12 @@ class Transaction:
         except RaftlogError:
             self._abort_quietly()
             raise
-        except BaseException:  # raised again
+        except BaseException:  # such as Ctrl-C; re-raised below
             self._interrupted = True
             raise
 
     def _abort_quietly(self) -> None:
-        """Abort, and only log a failure: the error that is being raised says more."""
+        """Abort the transaction, and only log a failure so that it does not hide the original exception."""
         try:
             self.abort()
         except RaftlogError as failure:

@@ -1,8 +1,8 @@
-"""The blocking table: how threads use ``client.consumer.table_follower``, and how a process shares one.
+"""The blocking table, which wraps ``client.consumer.table_follower`` and shares its rows within a process.
 
-A :class:`Table` loads nothing before it is used, so it is cheap to make and to pass to Ray tasks and actors.
-All copies of one Table in a process share its rows. A task's copy leaves them to the next task of its process
-for a while.
+A :class:`Table` loads nothing before its first use, so it is cheap to create and to pass to Ray tasks and
+actors. All copies of one Table in a process share the same rows. When a Ray task ends, the rows are kept for
+a while for the next task in that process.
 """
 
 from __future__ import annotations
@@ -22,22 +22,24 @@ from raftlog.record.types import BatchRange, RecordMetadata, TopicPartition
 from raftlog.serde import Serde
 
 UNUSED_S: Final = 60.0
-"""How long the rows that tasks have loaded are kept for the next task of their process."""
+"""Rows that a Ray task has loaded are kept for this time, so that the next task in the process can reuse
+them.
+"""
 _LOOK_S: Final = 5.0
 
 _shared: weakref.WeakValueDictionary[tuple[int, str], _SharedRows] = weakref.WeakValueDictionary()
-"""(process id, the table's id) -> what the process has loaded. Only the I/O thread uses it."""
+"""The loaded rows, keyed by (process id, table id). Only the I/O thread accesses this dict."""
 
 
 class Table(TableView):
-    """A read-only mapping of key to newest value that follows a topic. Made by :meth:`raftlog.Log.table`.
+    """A read-only mapping from each key of a topic to its newest value. Created by :meth:`raftlog.Log.table`.
 
-    The first use loads the topic, and waits for that. From then on lookups are local: they never wait, and
-    see a new record some milliseconds after it was acknowledged. Records of aborted transactions are never
-    seen. A record whose value is None removes its key.
+    The first use blocks until the topic is loaded. After that, lookups are local and never wait, and a new
+    record becomes visible a few milliseconds after it is acknowledged. Records of aborted transactions are
+    never visible. A record whose value is None removes its key.
 
-    Thread-safe. Its pickle names the topic and holds no rows, so pass it to Ray tasks and actors: each
-    process loads the topic once.
+    A Table is thread-safe. Its pickle holds the topic's name but no rows, so you can pass it to Ray tasks and
+    actors. Each process loads the topic once.
     """
 
     def __init__(
@@ -52,7 +54,7 @@ class Table(TableView):
         self._log = log
         self._id = table_id or uuid.uuid4().hex
         self._keeps_rows = table_id is not None
-        """This is a copy that came from another process."""
+        """True for an unpickled copy, whose rows are kept for a while after it is closed."""
         self._closed = False
         self._user = _User()
         self._loaded: _SharedRows | None = None
@@ -78,7 +80,7 @@ class Table(TableView):
         return follower.rows
 
     def _open(self) -> _SharedRows:
-        """What this process has of the table; begins to load it if that is nothing."""
+        """Return this process's shared rows for the table, and start loading them if necessary."""
         if self._closed:
             raise Closed(f"the table {self.topic!r} is closed")
         loaded = self._loaded
@@ -96,37 +98,44 @@ class Table(TableView):
     def catch_up(
         self, record: RecordMetadata | BatchRange | None = None, timeout: float | None = 30.0
     ) -> None:
-        """Wait until the table holds everything that can be read now, or a record that was acknowledged::
+        """Wait until the table contains all currently readable records, or one particular acknowledged
+        record::
 
             prices.catch_up(producer.send("prices", b"12", key=b"tea").result())
 
-        A record of a transaction can be read when the transaction has committed.
+        A transactional record becomes readable when its transaction commits.
 
         Args:
-            record: what ``result()`` of a delivery has returned. None: wait for all records that there are.
-            timeout: seconds; None waits without a limit.
+            record: The ``result()`` of a delivery to wait for. With None, wait for all existing records.
+            timeout: The timeout in seconds, or None to wait without a limit.
 
         Raises:
-            RequestTimeout: it has not caught up in time. It goes on, and you can call this again.
-            UnknownTopic: the topic was deleted.
-            Closed: the table is closed.
+            RequestTimeout: The table did not catch up in time. It keeps loading, so you can call this method
+                again.
+            UnknownTopic: The topic was deleted.
+            Closed: The table is closed.
         """
         loaded = self._load()
         loaded.client.io.call(loaded.follower.catch_up(record, timeout))
 
     def lag(self) -> dict[TopicPartition, int]:
-        """How many offsets the table is behind the end of each partition, which its leader is asked for. 0:
-        it holds everything that could be read when the leader answered.
+        """Query the leaders, and return how many offsets the table is behind the end of each partition.
+
+        A lag of 0 means that the table contains everything that was readable when the leader responded.
 
         Raises:
-            RequestTimeout, ConnectionLost: a leader does not answer. Lookups go on with what is there.
+            RequestTimeout, ConnectionLost: A leader does not respond. Lookups still work on the rows loaded
+                so far.
         """
         loaded = self._load()
         return loaded.client.io.call(loaded.follower.lag())
 
     def close(self) -> None:
-        """Stop following, and free the memory if no other copy of this table is used in this process. A copy
-        that was passed to a task leaves the rows to the next task, for a minute."""
+        """Stop following the topic, and free the rows unless another copy of this table in the process uses
+        them.
+
+        If this copy was passed to a Ray task, the rows are kept for a minute for the next task.
+        """
         if self._closed:
             return
         self._closed = True
@@ -153,16 +162,16 @@ class Table(TableView):
 
 
 class _User:
-    """Stands for a Table. The rows are kept as long as one exists."""
+    """A token that each Table holds. The shared rows are kept for as long as any token exists."""
 
 
 class _SharedRows:
-    """What a process has loaded of a table.
+    """The rows of a table, shared by all of its copies in one process.
 
     Args:
-        log: whose connections are used.
-        client: the Log's client in this process.
-        topic: the topic's name.
+        log: The Log whose connections are used.
+        client: The Log's client in this process.
+        topic: The topic's name.
     """
 
     def __init__(self, log: Connects, client: ProcessClient, topic: str) -> None:
@@ -170,7 +179,7 @@ class _SharedRows:
         self.client = client
         self.follower = TableFollower(client.cluster, topic)
         self.users: weakref.WeakSet[_User] = weakref.WeakSet()
-        self._log = log  # closes its connections when it is dropped
+        self._log = log  # keep the Log alive: it closes its connections when garbage-collected
         self._watch = client.cluster.spawn(self._close_when_unused())
 
     async def _close_when_unused(self) -> None:
@@ -181,7 +190,7 @@ class _SharedRows:
         await self.follower.close()
 
     async def leave(self, user: _User, *, keeps_rows: bool) -> None:
-        """Note that a Table was closed."""
+        """Unregister a closed Table, and stop following the topic if the rows are no longer needed."""
         self.users.discard(user)
         if not self.users and not keeps_rows:
             self._watch.cancel()
@@ -189,7 +198,7 @@ class _SharedRows:
 
 
 async def _share(table_id: str, log: Connects, client: ProcessClient, topic: str, user: _User) -> _SharedRows:
-    """What this process has loaded of a table, for one more user."""
+    """Register another user of a table's shared rows in this process, creating the rows if necessary."""
     found = _shared.get((os.getpid(), table_id))
     if found is None or found.follower.error is not None:
         found = _shared[os.getpid(), table_id] = _SharedRows(log, client, topic)
