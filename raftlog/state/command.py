@@ -94,9 +94,11 @@ class CommandCodec(Generic[C]):
             if found is not None:
                 return msgspec.convert(fields, found)
         except (msgspec.DecodeError, ValueError, TypeError, RecursionError) as error:
-            # These errors also cover too few items, unhashable items, and arrays that are nested too deeply.
+            # This also catches too few items, unhashable items, and arrays that are nested too deeply.
             raise UnknownCommand(f"undecodable {self._machine} command: {error}") from error
-        raise UnknownCommand(f"{self._machine} command of type {number!r}, version {version!r}: upgrade")
+        raise UnknownCommand(
+            f"unknown {self._machine} command of type {number!r}, version {version!r}: upgrade raftlog"
+        )
 
     def command_of(self, entry: Entry, applied_index: int) -> C | None:
         """Decode the command in the entry that follows ``applied_index``.
@@ -111,7 +113,9 @@ class CommandCodec(Generic[C]):
         if entry.kind == FrameKind.COMMAND:
             return self.decode(entry.payload)
         if entry.kind not in (FrameKind.NOOP, FrameKind.CONF):
-            raise UnknownCommand(f"{self._machine} entry {entry.index} is of kind {entry.kind}: upgrade")
+            raise UnknownCommand(
+                f"{self._machine} entry {entry.index} has the unknown kind {entry.kind}: upgrade raftlog"
+            )
         return None
 
 
@@ -137,4 +141,6 @@ def decode_snapshot(data: Buffer, cls: type[S], version: int, newer: Mapping[int
             return msgspec.msgpack.decode(data, type=layouts[found[0]])
     except (msgspec.DecodeError, RecursionError, TypeError) as error:  # TypeError: the version is a list
         raise UnknownSnapshot(f"undecodable snapshot: {error}") from error
-    raise UnknownSnapshot(f"snapshot of version {found}, this release reads {max(layouts)}")
+    raise UnknownSnapshot(
+        f"the snapshot has version {found}, but the newest that this release reads is {max(layouts)}"
+    )

@@ -516,7 +516,7 @@ class GroupsState:
         """
         found = self.groups.get(group_id)
         if found is None:
-            raise UnknownGroup(f"no group {group_id!r}", group=group_id)
+            raise UnknownGroup(f"group {group_id!r} does not exist", group=group_id)
         return found
 
     def members(self, group_id: str) -> Collection[str]:
@@ -577,8 +577,9 @@ class GroupsState:
         ended, pending = self.ended.get(producer_id), self.pending.get(producer_id)
         if ended is not None and command.coordinator_epoch < ended.coordinator_epoch:
             return StaleCoordinator(
-                f"marker for producer {producer_id} is of coordinator epoch {command.coordinator_epoch}, "
-                f"which that of {ended.coordinator_epoch} has replaced",
+                f"the marker for producer {producer_id} has coordinator epoch "
+                f"{command.coordinator_epoch}, but epoch {ended.coordinator_epoch} has replaced that "
+                "coordinator",
                 epoch=ended.coordinator_epoch,
             )
         newest = max(_place_of(ended), _place_of(pending))
@@ -586,7 +587,7 @@ class GroupsState:
             return ProducerFenced(f"producer {producer_id} is at epoch {newest[0]}, not {epoch}")
         if pending is not None and command.commit and _place_of(command) != _place_of(pending):
             return InvalidTransaction(
-                f"commit of epoch {epoch} of producer {producer_id}, but its transaction of epoch "
+                f"cannot commit epoch {epoch} of producer {producer_id}: its transaction of epoch "
                 f"{pending.epoch} has not ended yet"
             )
         if ended is not None and _place_of(command) == _place_of(ended) and command.commit != ended.commit:
@@ -599,7 +600,7 @@ class GroupsState:
     def _check_delete(self, group_id: str) -> RaftlogError | None:
         group = self.groups.get(group_id)
         if group is None:
-            return UnknownGroup(f"no group {group_id!r}", group=group_id)
+            return UnknownGroup(f"group {group_id!r} does not exist", group=group_id)
         members = self.members(group_id)
         if members:
             return GroupNotEmpty(f"group {group_id!r} has {len(members)} members", members=sorted(members))
@@ -900,4 +901,6 @@ def _place_of(transaction: Pending | Ended | StageOffsets | EndOffsets | None) -
 
 def _unstable(group_id: str, keys: Iterable[Key]) -> UnstableOffsets:
     names = [f"{topic_id.hex()}:{partition}" for topic_id, partition in sorted(keys)[:3]]
-    return UnstableOffsets(f"an open transaction has offsets of group {group_id!r}: {', '.join(names)}")
+    return UnstableOffsets(
+        f"an open transaction has pending offsets for group {group_id!r}: {', '.join(names)}"
+    )

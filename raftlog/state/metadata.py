@@ -219,7 +219,7 @@ class MetadataState:
         """Return the topic with this name, or raise UnknownTopic."""
         found = self.topics.get(name)
         if found is None:
-            raise UnknownTopic(f"no topic {name!r}", topic=name)
+            raise UnknownTopic(f"topic {name!r} does not exist", topic=name)
         return found
 
     def topic_by_id(self, topic_id: bytes) -> Topic | None:
@@ -234,7 +234,7 @@ class MetadataState:
         """
         topic = self._topics_by_id.get(topic_id)
         if topic is None:
-            raise UnknownTopic(f"no topic with id {topic_id.hex()}")
+            raise UnknownTopic(f"there is no topic with id {topic_id.hex()}")
         if not 0 <= index < len(topic.partitions):
             raise UnknownPartition(
                 f"topic {topic.name!r} has partitions 0 to {len(topic.partitions) - 1}, not {index}",
@@ -270,7 +270,8 @@ class MetadataState:
             # This check is not in _refusal, which also runs on apply. A newer release would apply the
             # command, so a replica of this release must halt at it rather than reject it.
             return ConfigError(
-                f"feature level {command.level} needs a newer release: this one has {self.level_max}"
+                f"feature level {command.level} needs a newer release: this one supports up to "
+                f"{self.level_max}"
             )
         return refusal
 
@@ -281,7 +282,8 @@ class MetadataState:
         epoch = getattr(command, "controller_epoch", None)
         if epoch is not None and epoch != self.controller_epoch:
             return StaleController(
-                f"the controller of epoch {self.controller_epoch} has taken over from that of epoch {epoch}",
+                f"the controller with epoch {self.controller_epoch} has taken over from the one with "
+                f"epoch {epoch}",
                 epoch=self.controller_epoch,
             )
         check, _ = self._handlers[type(command)]
@@ -336,13 +338,14 @@ class MetadataState:
                 return ForeignDataDir(f"disk {broker.disk_id.hex()} belongs to broker {broker.broker_id}")
         if command.broker_id in self.removed:
             return ForeignDataDir(
-                f"broker {command.broker_id} was removed from the cluster: move its data directory away, and "
-                "it joins as a new broker with an empty one"
+                f"broker {command.broker_id} was removed from the cluster: move its data directory away, "
+                "and it will join as a new broker with an empty one"
             )
         replica_id = dict(self.founders).get(command.broker_id) if known is None else known.metadata_replica
         if command.metadata_replica != replica_id:
             return ForeignDataDir(
-                f"no broker {command.broker_id} has metadata replica {command.metadata_replica}"
+                f"the cluster has no broker {command.broker_id} with metadata replica "
+                f"{command.metadata_replica}"
             )
         return self._check_release(command.level)
 
@@ -350,8 +353,8 @@ class MetadataState:
         if level >= self.feature_level:
             return None
         return IncompatibleVersion(
-            f"the cluster runs at feature level {self.feature_level}, and the release of this broker knows "
-            f"levels up to {level}"
+            f"the cluster runs at feature level {self.feature_level}, but this broker's release only "
+            f"supports levels up to {level}"
         )
 
     def _register(self, command: RegisterBroker) -> None:
@@ -368,7 +371,7 @@ class MetadataState:
 
     def _check_add(self, command: AddBroker) -> RaftlogError | None:
         if not self.cluster_id:
-            return ConfigError("the cluster is not founded yet")
+            return ConfigError("the cluster has not been bootstrapped yet")
         return self._check_release(command.level)
 
     def _add(self, command: AddBroker) -> tuple[Broker, tuple[tuple[int, int], ...]]:
@@ -390,20 +393,22 @@ class MetadataState:
 
     def _check_create(self, command: CreateTopic) -> RaftlogError | None:
         if command.name in self.topics:
-            return TopicExists(f"topic {command.name!r} exists", topic=command.name)
+            return TopicExists(f"topic {command.name!r} already exists", topic=command.name)
         if command.topic_id in self._topics_by_id:
             return TopicExists(f"topic id {command.topic_id.hex()} is taken")
         return self._check_assignment(command.name, command.assignment)
 
     def _check_assignment(self, name: str, assignment: list[list[int]]) -> RaftlogError | None:
         if not assignment or not all(assignment):
-            return ConfigError(f"topic {name!r} needs a partition, and each partition a replica")
+            return ConfigError(
+                f"topic {name!r} must have at least one partition, and each partition at least one replica"
+            )
         for index, holders in enumerate(assignment):
             unknown = [each for each in holders if each not in self.brokers]
             if unknown:
-                return ConfigError(f"partition {index} of {name!r} has unknown brokers {unknown}")
+                return ConfigError(f"partition {index} of {name!r} is assigned to unknown brokers {unknown}")
             if len(set(holders)) != len(holders):
-                return ConfigError(f"partition {index} of {name!r} has a broker twice: {holders}")
+                return ConfigError(f"partition {index} of {name!r} lists a broker twice: {holders}")
         return None
 
     def _create(self, command: CreateTopic) -> Topic:
@@ -434,7 +439,7 @@ class MetadataState:
     def _check_add_partitions(self, command: AddPartitions) -> RaftlogError | None:
         topic = self._topics_by_id.get(command.topic_id)
         if topic is None:
-            return UnknownTopic(f"no topic with id {command.topic_id.hex()}")
+            return UnknownTopic(f"there is no topic with id {command.topic_id.hex()}")
         if topic.internal:
             return ConfigError(f"topic {topic.name!r} is internal: its number of partitions is fixed")
         if len(topic.partitions) != command.first:
@@ -450,11 +455,11 @@ class MetadataState:
 
     def _check_replication(self, command: SetReplication) -> RaftlogError | None:
         if command.topic_id not in self._topics_by_id:
-            return UnknownTopic(f"no topic with id {command.topic_id.hex()}")
+            return UnknownTopic(f"there is no topic with id {command.topic_id.hex()}")
         if not 0 <= command.replication <= len(self.brokers):
             return InvalidReplicationFactor(
-                f"replication factor {command.replication} is not in 1 to {len(self.brokers)}, the number of "
-                "brokers",
+                f"the replication factor must be from 1 to {len(self.brokers)} (the number of brokers), "
+                f"got {command.replication}",
                 replication_factor=command.replication,
                 brokers=len(self.brokers),
             )
@@ -466,7 +471,7 @@ class MetadataState:
 
     def _check_config(self, command: SetTopicConfig) -> RaftlogError | None:
         if command.topic_id not in self._topics_by_id:
-            return UnknownTopic(f"no topic with id {command.topic_id.hex()}")
+            return UnknownTopic(f"there is no topic with id {command.topic_id.hex()}")
         return None
 
     def _set_config(self, command: SetTopicConfig) -> Topic:
@@ -475,7 +480,7 @@ class MetadataState:
 
     def _check_draining(self, command: SetDraining) -> RaftlogError | None:
         if command.broker_id not in self.brokers:
-            return ConfigError(f"no broker {command.broker_id}")
+            return ConfigError(f"there is no broker {command.broker_id}")
         return None
 
     def _set_draining(self, command: SetDraining) -> Broker:
@@ -488,7 +493,7 @@ class MetadataState:
         known = self.topics.get(command.name)
         if known is None or known.topic_id != command.topic_id:
             return UnknownTopic(
-                f"no topic {command.name!r} with id {command.topic_id.hex()}", topic=command.name
+                f"there is no topic {command.name!r} with id {command.topic_id.hex()}", topic=command.name
             )
         return None
 
@@ -507,7 +512,8 @@ class MetadataState:
         unknown = [each for each in holders if each not in self.brokers]
         if not holders or unknown or len(set(holders)) != len(holders):
             return ConfigError(
-                f"replicas on brokers {holders}: a partition needs at least one, on different known brokers"
+                "a partition's replicas must be on one or more distinct, known brokers, got brokers "
+                f"{holders}"
             )
         for broker_id, replica_id in command.replicas:
             here = [member for member, holder in partition.members if holder == broker_id]
@@ -532,7 +538,7 @@ class MetadataState:
         if isinstance(partition, RaftlogError):
             return partition
         if command.replica_id not in partition.wanted:
-            return UnknownReplica(f"the partition has no wanted replica {command.replica_id} any more")
+            return UnknownReplica(f"replica {command.replica_id} is no longer assigned to the partition")
         return None
 
     def _replace(self, command: ReplaceReplica) -> int:
@@ -570,7 +576,7 @@ class MetadataState:
         if 1 <= command.count <= PRODUCER_ID_BLOCK_MAX:
             return None
         return ConfigError(
-            f"a block must have 1 to {PRODUCER_ID_BLOCK_MAX} producer ids, not {command.count}"
+            f"a block must have 1 to {PRODUCER_ID_BLOCK_MAX} producer ids, got {command.count}"
         )
 
     def _allocate(self, command: AllocateProducerIds) -> int:
@@ -584,9 +590,11 @@ class MetadataState:
 
     def _check_remove(self, command: RemoveBroker) -> RaftlogError | None:
         if command.broker_id not in self.brokers:
-            return ConfigError(f"no broker {command.broker_id}")
+            return ConfigError(f"there is no broker {command.broker_id}")
         if len(self.brokers) == 1:
-            return ConfigError(f"broker {command.broker_id} is the last broker of the cluster")
+            return ConfigError(
+                f"cannot remove broker {command.broker_id}: it is the last broker of the cluster"
+            )
         held = next(self.replicas_on(command.broker_id), None)
         if held is not None:
             topic, index, _ = held
@@ -606,7 +614,7 @@ class MetadataState:
         behind = [broker.broker_id for broker in self.brokers.values() if broker.level < command.level]
         if behind:
             return ConfigError(
-                f"brokers {behind} run a release that does not know feature level {command.level}"
+                f"brokers {behind} run a release that does not support feature level {command.level}"
             )
         return None
 
@@ -624,7 +632,7 @@ class MetadataState:
         self._access_changed()
 
     def _check_drop_user(self, command: DropUser) -> RaftlogError | None:
-        return None if command.name in self.users else UnknownUser(f"no user {command.name!r}")
+        return None if command.name in self.users else UnknownUser(f"there is no user {command.name!r}")
 
     def _drop_user(self, command: DropUser) -> None:
         del self.users[command.name]
@@ -647,7 +655,9 @@ class MetadataState:
     def _check_archive(self, command: SetArchive) -> RaftlogError | None:
         if self.archive in ("", command.url):
             return None
-        return ConfigError(f"archive={command.url!r}: this cluster has its older records in {self.archive}")
+        return ConfigError(
+            f"cannot use archive={command.url!r}: this cluster has its older records in {self.archive}"
+        )
 
     def _check_move_archive(self, command: MoveArchive) -> RaftlogError | None:
         return command.refusal(self.saved_topics())
@@ -658,7 +668,10 @@ class MetadataState:
     def _check_group_settings(self, command: ChangeGroupSettings) -> RaftlogError | None:
         if command.group in self.group_settings or len(self.group_settings) < GROUPS_WITH_SETTINGS_MAX:
             return None
-        return ConfigError(f"{GROUPS_WITH_SETTINGS_MAX} groups have settings already: delete those of some")
+        return ConfigError(
+            f"at most {GROUPS_WITH_SETTINGS_MAX} groups can have settings: delete the settings of some "
+            "groups first"
+        )
 
     def _change_group_settings(self, command: ChangeGroupSettings) -> int:
         changed = {**self.group_settings.pop(command.group, {}), **command.changes}
@@ -672,7 +685,7 @@ class MetadataState:
     def _check_supported(self, level: int) -> None:
         if level > self.level_max:
             raise UnknownCommand(
-                f"feature level {level} needs a newer release: this one has {self.level_max}"
+                f"feature level {level} needs a newer release: this one supports up to {self.level_max}"
             )
 
     _handlers: ClassVar[dict[type[CommandStruct], tuple[_Check | None, _Apply]]] = {

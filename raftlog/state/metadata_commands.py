@@ -291,7 +291,7 @@ class MoveArchive(CommandStruct, frozen=True):
             return None
         return ConfigError(
             f"topic {saved_topics[0]!r} has flush='archive', so the cluster needs an archive",
-            hint="give such topics flush='commit' first",
+            hint="set flush='commit' on such topics first",
         )
 
 

@@ -423,7 +423,7 @@ class PartitionState:
         if duplicate is None:
             raise InvalidTransaction(
                 f"producer {header.producer_id} has a transaction of epoch {opened.epoch} open here since "
-                f"offset {opened.first_offset}: other batches are refused until it has ended"
+                f"offset {opened.first_offset}: other batches are rejected until it has ended"
             )
         return duplicate
 
@@ -488,7 +488,7 @@ class PartitionState:
             and (opened.epoch != marker.epoch or marker.number > opened.number)
         ):
             raise InvalidTransaction(
-                f"commit of epoch {marker.epoch} of producer {marker.producer_id}, but its transaction of "
+                f"cannot commit epoch {marker.epoch} of producer {marker.producer_id}: its transaction of "
                 f"epoch {opened.epoch} has been open here since offset {opened.first_offset}"
             )
         return True
@@ -505,7 +505,8 @@ class PartitionState:
             return InvalidTransaction(f"a transaction of producer {command.producer_id} is open here")
         if isinstance(command, SetLogStart) and not 0 <= command.offset <= self.next_offset:
             return OffsetOutOfRange(
-                f"log start {command.offset} is outside of [{self.log_start}, {self.next_offset}]",
+                f"the log start offset must be within [{self.log_start}, {self.next_offset}], got "
+                f"{command.offset}",
                 start=self.log_start,
                 end=self.next_offset,
             )
@@ -522,15 +523,15 @@ class PartitionState:
         opened = self.transaction(command.producer_id)
         if opened is not None and opened.epoch < command.epoch:
             return InvalidTransaction(
-                f"producer {command.producer_id} has a transaction of epoch {opened.epoch} open here: it "
-                "finishes no tasks in another one until that has ended"
+                f"producer {command.producer_id} has a transaction of epoch {opened.epoch} open here, and "
+                "cannot finish tasks in another transaction until that one has ended"
             )
         known = self.producers.get(command.producer_id)
         if known is None or known.epoch < command.epoch:
             return None
         if known.epoch > command.epoch:
             return ProducerFenced(
-                f"producer {command.producer_id} of epoch {command.epoch} is fenced by {known.epoch}",
+                f"producer {command.producer_id} with epoch {command.epoch} is fenced by epoch {known.epoch}",
                 epoch=known.epoch,
             )
         if known.outcome:
@@ -582,7 +583,7 @@ class PartitionState:
         elif entry.kind == COMMAND:
             result = self._apply_command(decode_command(entry.payload), entry.leader_time_ms)
         elif entry.kind not in (NOOP, CONF, SEGMENT_END):
-            raise UnknownCommand(f"entry {entry.index} is of kind {entry.kind}: upgrade raftlog")
+            raise UnknownCommand(f"entry {entry.index} has the unknown kind {entry.kind}: upgrade raftlog")
         self.applied_index = entry.index
         return result
 
@@ -630,7 +631,7 @@ class PartitionState:
             try:
                 duplicate = self.check(header)
             except RaftlogError as error:
-                raise ApplyMismatch(f"batch at index {entry.index} is refused: {error}") from error
+                raise ApplyMismatch(f"batch at index {entry.index} is invalid: {error}") from error
             if duplicate is not None:
                 raise ApplyMismatch(
                     f"batch at index {entry.index} duplicates the batch at offset {duplicate.base_offset}"
@@ -665,7 +666,7 @@ class PartitionState:
                 marker = msgspec.structs.replace(marker, number=opened.number)
             due = self.check_marker(marker)
         except RaftlogError as error:
-            raise ApplyMismatch(f"marker at index {entry.index} is refused: {error}") from error
+            raise ApplyMismatch(f"marker at index {entry.index} is invalid: {error}") from error
         if not due:
             raise ApplyMismatch(f"marker at index {entry.index} duplicates an earlier one")
         producer_id, offset = marker.producer_id, self.next_offset

@@ -128,7 +128,8 @@ def check_sequence(known: ProducerState | None, header: BatchHeader) -> Duplicat
     if known is None:
         if first:
             raise UnknownProducer(
-                f"producer {header.producer_id} is not known here, yet its batch has sequence {first}"
+                f"producer {header.producer_id} is not known here, so its batch must have sequence 0, got "
+                f"{first}"
             )
         return None
     if header.producer_epoch != known.epoch:
@@ -145,7 +146,8 @@ def check_sequence(known: ProducerState | None, header: BatchHeader) -> Duplicat
 def _check_epoch(known: ProducerState, header: BatchHeader) -> None:
     if header.producer_epoch < known.epoch:
         raise ProducerFenced(
-            f"producer {header.producer_id} of epoch {header.producer_epoch} is fenced by {known.epoch}",
+            f"producer {header.producer_id} with epoch {header.producer_epoch} is fenced by epoch "
+            f"{known.epoch}",
             epoch=known.epoch,
         )
     if header.base_sequence:
@@ -173,20 +175,20 @@ def _check_ended(known: ProducerState, header: BatchHeader) -> Duplicate:
     prefix = f"producer {header.producer_id}: its transaction of epoch {known.epoch} was"
     if known.outcome is Outcome.ABORTED:
         raise TransactionAborted(f"{prefix} aborted here")
-    raise InvalidTransaction(f"{prefix} committed here, so its batches are refused")
+    raise InvalidTransaction(f"{prefix} committed here, so its batches are rejected")
 
 
 def _sequence_error(known: ProducerState, header: BatchHeader) -> NoReturn:
     first, last, expected = header.base_sequence, header.last_sequence, known.expected_sequence
     behind = (expected - first) % SEQUENCE_MODULUS
     if behind > _HALF_CIRCLE:
-        problem = f"sequence {first} leaves a gap after"
+        problem = f"sequence {first} leaves a gap; the expected sequence is"
     elif behind < header.record_count:
-        problem = f"sequences {first} to {last} were appended only in part before"
+        problem = f"sequences {first} to {last} were appended only in part; the expected sequence is"
     else:
         raise DuplicateSequence(
-            f"producer {header.producer_id}: sequences {first} to {last} were appended before, too long ago "
-            f"for their offset to be known; expected is {expected}"
+            f"producer {header.producer_id}: sequences {first} to {last} were appended before, too long "
+            f"ago for their offset to be known; the expected sequence is {expected}"
         )
     raise OutOfOrderSequence(f"producer {header.producer_id}: {problem} {expected}", expected=expected)
 
@@ -207,13 +209,15 @@ def check_marker(known: ProducerState | None, marker: Marker) -> bool:
         return True
     if marker.coordinator_epoch < known.coordinator_epoch:
         raise StaleCoordinator(
-            f"marker for producer {marker.producer_id} is of coordinator epoch "
-            f"{marker.coordinator_epoch}, which that of {known.coordinator_epoch} has replaced",
+            f"the marker for producer {marker.producer_id} has coordinator epoch "
+            f"{marker.coordinator_epoch}, but epoch {known.coordinator_epoch} has replaced that "
+            "coordinator",
             epoch=known.coordinator_epoch,
         )
     if marker.epoch < known.epoch:
         raise ProducerFenced(
-            f"marker for epoch {marker.epoch} of producer {marker.producer_id}, which is at {known.epoch}",
+            f"the marker is for epoch {marker.epoch} of producer {marker.producer_id}, which is already "
+            f"at epoch {known.epoch}",
             epoch=known.epoch,
         )
     if marker.epoch > known.epoch or not known.outcome:

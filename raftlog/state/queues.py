@@ -216,7 +216,7 @@ class PartitionQueues:
         """Return the queue of this group, or raise UnknownQueue."""
         found = self.by_group.get(group)
         if found is None:
-            raise UnknownQueue(f"there is no queue of group {group!r} here", group=group)
+            raise UnknownQueue(f"this partition has no queue for group {group!r}", group=group)
         return found
 
     @property
@@ -235,14 +235,20 @@ class PartitionQueues:
         queue = self.by_group.get(command.group)
         if isinstance(command, OpenQueue):
             if not 0 <= command.start <= end:
-                return OffsetOutOfRange(f"no queue can begin at offset {command.start}", start=0, end=end)
+                return OffsetOutOfRange(
+                    f"a queue cannot start at offset {command.start}, which is outside the log",
+                    start=0,
+                    end=end,
+                )
             if queue is None and len(self.by_group) >= QUEUES_MAX:
-                return ConfigError(f"a partition has at most {QUEUES_MAX} queues: delete some")
+                return ConfigError(f"a partition can have at most {QUEUES_MAX} queues: delete some first")
             if queue is not None and command.moves and queue.staged:
                 return _in_transaction(command.group)
             return None
         if queue is None:
-            return UnknownQueue(f"there is no queue of group {command.group!r} here", group=command.group)
+            return UnknownQueue(
+                f"this partition has no queue for group {command.group!r}", group=command.group
+            )
         if isinstance(command, DeleteQueue):
             return _in_transaction(command.group) if queue.staged else None
         try:
@@ -251,9 +257,15 @@ class PartitionQueues:
             return ConfigError(str(error))
         returned = command.returned if isinstance(command, SettleTasks) else ()
         if done.end > end or any(not 0 <= offset < end for offset, _, _ in returned):
-            return OffsetOutOfRange(f"the records end at offset {end}, and tasks behind it", start=0, end=end)
+            return OffsetOutOfRange(
+                f"task offsets must be below the end of the log at offset {end}", start=0, end=end
+            )
         if isinstance(command, StageTasks):
-            return self._check_staged(command, queue, done) if done else ConfigError("it finishes no tasks")
+            return (
+                self._check_staged(command, queue, done)
+                if done
+                else ConfigError("the transaction lists no tasks")
+            )
         return None
 
     def _check_staged(self, command: StageTasks, queue: QueueState, done: Runs) -> RaftlogError | None:
@@ -270,8 +282,8 @@ class PartitionQueues:
         if not lost:
             return None
         return TaskLost(
-            f"{lost.size} of the tasks, the first at offset {next(lost.offsets())}, are finished already, or "
-            "another transaction finishes them",
+            f"{lost.size} of the tasks, the first at offset {next(lost.offsets())}, are already finished "
+            "or are being finished by another transaction",
             offsets=list(lost.packed()),
         )
 
@@ -370,5 +382,5 @@ def _in_transaction(group: str) -> GroupNotEmpty:
     return GroupNotEmpty(
         f"a transaction is finishing tasks of queue {group!r}",
         members=[],
-        hint="try again when it has ended",
+        hint="try again when the transaction has ended",
     )

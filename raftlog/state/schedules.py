@@ -100,11 +100,14 @@ class PartitionSchedules:
         if isinstance(command, SetSchedule):
             others = [each.schedule for name, each in self.by_name.items() if name != command.schedule.name]
             if len(others) >= SCHEDULES_MAX:
-                return ConfigError(f"a topic has at most {SCHEDULES_MAX} schedules", hint="delete some")
+                return ConfigError(
+                    f"a topic can have at most {SCHEDULES_MAX} schedules", hint="delete some schedules"
+                )
             if len(msgspec.msgpack.encode([*others, command.schedule])) > BYTES_MAX:
                 return ConfigError(
-                    f"the schedules of a topic have at most {BYTES_MAX} bytes together",
-                    hint="delete some, or let their tasks only name what is large",
+                    f"the schedules of a topic can have at most {BYTES_MAX} bytes in total",
+                    hint="delete some schedules, or store large data elsewhere and put only a reference "
+                    "in the task",
                 )
         return None
 

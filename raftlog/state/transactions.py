@@ -265,7 +265,7 @@ class TransactionsState:
         """Return the state of a transactional id, or raise UnknownTransactionalId."""
         found = self.transactions.get(transactional_id)
         if found is None:
-            raise UnknownTransactionalId(f"no transactional id {transactional_id!r}")
+            raise UnknownTransactionalId(f"transactional id {transactional_id!r} does not exist")
         return found
 
     def ending(self) -> list[Transaction]:
@@ -287,7 +287,9 @@ class TransactionsState:
         if after not in TRANSITIONS[before]:
             return InvalidTransaction(f"{before.name} cannot become {after.name}")
         if new is not None and old is not None and not _is_valid_successor(old, new):
-            return InvalidTransaction(f"{tuple(new.identity)} cannot follow {tuple(old.identity)}")
+            return InvalidTransaction(
+                f"producer id and epoch {tuple(new.identity)} cannot follow {tuple(old.identity)}"
+            )
         if new is not None and not _is_consistent(new):
             return InvalidTransaction(f"phase {after.name} contradicts the other fields: {new}")
         return None

@@ -488,7 +488,7 @@ def test_old_incarnation(cluster: LocalCluster, caplog: pytest.LogCaptureFixture
 
 
 def test_replication_factor_above_the_number_of_brokers(log: Log) -> None:
-    with pytest.raises(InvalidReplicationFactor, match=r"\b5\b.*\b1\b.*number of brokers") as caught:
+    with pytest.raises(InvalidReplicationFactor, match=r"to 1 .the number of brokers., got 5") as caught:
         log.create_topic("wide", replication_factor=5)
     assert (caught.value.replication_factor, caught.value.brokers) == (5, 1)
     assert log.topics() == [TOPIC]

@@ -161,7 +161,7 @@ def test_a_cluster_is_rolled_broker_by_broker_under_a_producer(host: Rolling) ->
         assert not caught.value.retriable
         assert "raftlog upgrade" in str(caught.value)
         if broker_id < 2:
-            with pytest.raises(ConfigError, match="a release that does not know"):
+            with pytest.raises(ConfigError, match="a release that does not support"):
                 host.upgrade(NEW_LEVEL)
             answer = host.upgrade()
             assert (answer.level, min(answer.known.values())) == (FEATURE_LEVEL_MAX, FEATURE_LEVEL_MAX)

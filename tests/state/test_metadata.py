@@ -221,8 +221,8 @@ def test_what_is_wrong_with_a_new_topic(metadata: Metadata) -> None:
     assert isinstance(metadata.do(create(topic_id=ID_B)), TopicExists)
     assert isinstance(metadata.do(create("other", ID_A)), TopicExists)
     for assignment, complaint in (
-        ([], "needs a partition"),
-        ([[1], []], "needs a partition"),
+        ([], "at least one partition"),
+        ([[1], []], "at least one partition"),
         ([[1], [2, 7, 8]], r"unknown brokers \[7, 8\]"),
         ([[1, 2, 1]], "broker twice"),
     ):
@@ -295,9 +295,9 @@ def test_what_is_wrong_with_a_move(metadata: Metadata) -> None:
     metadata.do(create(assignment=[[1, 2]]))
     a, b = FIRST_REPLICA_ID, FIRST_REPLICA_ID + 1
     for replicas, complaint in (
-        ([], "at least one"),
-        ([(1, a), (9, 0)], "different known brokers"),
-        ([(1, a), (1, a)], "different known brokers"),
+        ([], "one or more"),
+        ([(1, a), (9, 0)], "distinct, known brokers"),
+        ([(1, a), (1, a)], "distinct, known brokers"),
         ([(1, 0), (2, b)], "broker 1 has replicas"),
         ([(1, a), (3, b)], "broker 3 has replicas"),
         ([(1, b)], "broker 1 has replicas"),

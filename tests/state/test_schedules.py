@@ -82,5 +82,5 @@ def test_limits_leave_room_to_replace_a_schedule(group, monkeypatch):
     half = bytes(schedules.BYTES_MAX // 2)
     assert group.command(SetSchedule(schedule("large", value=half), 0)) is None
     assert "at most 2" in str(group.command(SetSchedule(schedule("third"), 0)))
-    assert "together" in str(group.command(SetSchedule(schedule(value=half), 0)))
+    assert "bytes in total" in str(group.command(SetSchedule(schedule(value=half), 0)))
     assert group.command(SetSchedule(schedule("large", value=half + b"!"), 0)) is None

@@ -249,8 +249,8 @@ class _Group:
         ):
             raise refusal(
                 "inconsistent_group_protocol",
-                f"the members of group {self.group_id!r} do not know {request.protocol_type!r} with "
-                f"{', '.join(request.protocols) or 'no protocol'}",
+                f"the members of group {self.group_id!r} do not support protocol type "
+                f"{request.protocol_type!r} with {', '.join(request.protocols) or 'no protocol'}",
             )
 
     def check_size(self, request: JoinRequest) -> None:
@@ -396,7 +396,10 @@ class ClassicGroupCoordinator:
             (request.protocol, group.protocol),
         ):
             if wanted is not None and wanted != actual:
-                raise refusal("inconsistent_group_protocol", f"the group has {actual!r}, not {wanted!r}")
+                raise refusal(
+                    "inconsistent_group_protocol",
+                    f"the group uses protocol {actual!r}, but the request has {wanted!r}",
+                )
         if group.phase is Phase.JOINING:
             raise rebalancing(group.group_id)
         step = _Step(staged, group, now_ms)
@@ -818,11 +821,11 @@ class ClassicGroupCoordinator:
 def check_join(request: JoinRequest) -> None:
     """Raise GroupRefusal if no group would accept the request."""
     if not 1 <= len(request.group_id) <= ID_LENGTH_MAX:
-        raise refusal("invalid_group_id", f"a group id has 1 to {ID_LENGTH_MAX} characters")
+        raise refusal("invalid_group_id", f"a group id must have 1 to {ID_LENGTH_MAX} characters")
     if not SESSION_TIMEOUT_MIN_MS <= request.session_timeout_ms <= SESSION_TIMEOUT_MAX_MS:
         raise refusal(
             "invalid_session_timeout",
-            f"session.timeout.ms must be {SESSION_TIMEOUT_MIN_MS} to {SESSION_TIMEOUT_MAX_MS}, not "
+            f"session.timeout.ms must be from {SESSION_TIMEOUT_MIN_MS} to {SESSION_TIMEOUT_MAX_MS}, got "
             f"{request.session_timeout_ms}",
         )
 

@@ -340,7 +340,12 @@ class ClassicGroups:
             try:
                 self._replica.log_command(staged, outcome.command, settle)
             except RaftlogError as error:
-                logger.info("%s: group %r begins anew: %s", self._replica.name, outcome.group_id, error)
+                logger.info(
+                    "%s: group %r is reset to its logged state: %s",
+                    self._replica.name,
+                    outcome.group_id,
+                    error,
+                )
                 settle(None, error)
                 for waiter in self._coordinator.give_up(staged, outcome.group_id, self._replica.now_ms()):
                     _answer(waiter, error)
@@ -363,7 +368,7 @@ class ClassicGroups:
         try:
             staged = self._replica.check_serving()
         except RaftlogError as error:  # the disk rejects writes, so heartbeats are failing too
-            logger.info("%s: no member is removed: %s", self._replica.name, error)
+            logger.info("%s: member expiry is suspended: %s", self._replica.name, error)
             self._coordinator.renew_sessions(now_ms)
         else:
             if now_ms - self._timer_ms > _STALLED_MS:

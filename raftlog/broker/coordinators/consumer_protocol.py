@@ -37,7 +37,7 @@ class _Reader:
         length = self.number(">h")
         found = self._data[self._at : self._at + length]
         if not 0 <= length == len(found):
-            raise ValueError(f"a text of {length} bytes, of which {len(found)} are there")
+            raise ValueError(f"expected a string of {length} bytes, found {len(found)}")
         self._at += length
         return found.decode()
 
@@ -45,7 +45,7 @@ class _Reader:
         length = max(self.number(">i"), 0)
         found = self._data[self._at : self._at + length]
         if length != len(found):
-            raise ValueError(f"{length} bytes, of which {len(found)} are there")
+            raise ValueError(f"expected {length} bytes, found {len(found)}")
         self._at += length
         return found
 
@@ -53,7 +53,7 @@ class _Reader:
         """Read a topic count, and return a range of that length to loop over."""
         count = self.number(">i")
         if count > TOPICS_MAX:
-            raise ValueError(f"{count} topics, of {TOPICS_MAX} at most")
+            raise ValueError(f"found {count} topics, but at most {TOPICS_MAX} are allowed")
         return range(count)
 
     def partitions(self) -> dict[str, tuple[int, ...]]:

@@ -293,8 +293,8 @@ class GroupCoordinator:
             return GroupUpdate.of(staged, request.group_id)
         if not may_mix:
             raise GroupNotEmpty(
-                f"group {request.group_id!r} has {len(classic.members)} members that speak Kafka's classic "
-                "protocol, and cannot have others at the same time before `raftlog upgrade`",
+                f"group {request.group_id!r} has {len(classic.members)} members that use Kafka's classic "
+                "protocol, and other members cannot join them until you run `raftlog upgrade`",
                 members=sorted(classic.members),
             )
         update = from_classic(staged, request.group_id, view, present)
@@ -533,7 +533,7 @@ def _check_instance(
     is_joining = request.member_epoch == JOIN_EPOCH
     if static is None:
         if len(instance_id) > CLIENT_CHARS_MAX:
-            raise ConfigError(f"an instance id has at most {CLIENT_CHARS_MAX} characters")
+            raise ConfigError(f"an instance id must have at most {CLIENT_CHARS_MAX} characters")
         if not is_joining:
             raise stale_member(request.group_id, member_id, None)
     elif static.member_id != member_id:
@@ -551,15 +551,15 @@ def _check_heartbeat(request: GroupHeartbeatRequest) -> None:
     check_id("group", request.group_id)
     check_id("member", request.member_id)
     if len(request.client_id) > CLIENT_CHARS_MAX:
-        raise ConfigError(f"a client id has at most {CLIENT_CHARS_MAX} characters")
+        raise ConfigError(f"a client id must have at most {CLIENT_CHARS_MAX} characters")
     for name, value, longest in (
         ("session_timeout_ms", request.session_timeout_ms, SESSION_TIMEOUT_MAX_MS),
         ("rebalance_timeout_ms", request.rebalance_timeout_ms, REBALANCE_TIMEOUT_MAX_MS),
     ):
         if not 1 <= value <= longest:
-            raise ConfigError(f"{name} must be 1 to {longest}, not {value}")
+            raise ConfigError(f"{name} must be from 1 to {longest}, got {value}")
     if request.assignor not in ASSIGNORS:
-        raise ConfigError(f"unknown assignor {request.assignor!r}; known are {', '.join(ASSIGNORS)}")
+        raise ConfigError(f"unknown assignor {request.assignor!r}, expected one of {', '.join(ASSIGNORS)}")
     if list(request.topics) != sorted(set(request.topics)):
         raise ConfigError("topics must be sorted and unique")
 

@@ -198,7 +198,7 @@ def fetch(machine: GroupsState, request: OffsetFetchRequest) -> OffsetFetchRespo
     keys = known if request.partitions is None else dict.fromkeys(request.partitions)
     pending = machine.pending_keys(request.group_id)
     if pending and (request.partitions is None or not pending.isdisjoint(keys)):
-        raise UnstableOffsets(f"an open transaction has offsets of group {request.group_id!r}")
+        raise UnstableOffsets(f"an open transaction has pending offsets for group {request.group_id!r}")
     return OffsetFetchResponse([offset_row(key, known[key]) for key in keys if key in known])
 
 
@@ -217,7 +217,7 @@ def delete(staged: GroupsState, request: DeleteOffsetsRequest, find: FindTopic) 
     read = read_topics(staged, group.group_id, find)
     if any(read is None or topic_id in read for topic_id, _ in request.partitions):
         raise GroupNotEmpty(
-            f"group {group.group_id!r} subscribes to the topic",
+            f"cannot delete the offsets while group {group.group_id!r} subscribes to the topic",
             members=sorted(staged.members(group.group_id)),
         )
     command = RemoveOffsets(group.group_id, tuple(request.partitions))
@@ -295,7 +295,7 @@ def raise_refusal(refusal: RaftlogError | None) -> None:
 def check_id(what: str, name: str) -> None:
     """Raise ConfigError for a name that is empty or too long."""
     if not 1 <= len(name) <= ID_LENGTH_MAX:
-        raise ConfigError(f"a {what} id has 1 to {ID_LENGTH_MAX} characters, not {len(name)}")
+        raise ConfigError(f"a {what} id must have 1 to {ID_LENGTH_MAX} characters, got {len(name)}")
 
 
 def stale_member(group_id: str, member_id: str, member: Member | None) -> StaleMember:
@@ -356,10 +356,14 @@ def _new_offsets(group_id: str, offsets: Iterable[GroupOffset]) -> tuple[NewOffs
     new: list[NewOffset] = []
     for each in offsets:
         if each.offset < 0 or each.partition < 0:
-            raise ConfigError(f"offset {each.offset} of partition {each.partition}: neither may be negative")
+            raise ConfigError(
+                f"the offset and partition must not be negative, got offset {each.offset} for partition "
+                f"{each.partition}"
+            )
         if len(each.metadata) > OFFSET_METADATA_MAX:
             raise ConfigError(
-                f"metadata has {len(each.metadata)} characters, more than {OFFSET_METADATA_MAX}"
+                f"the offset metadata has {len(each.metadata)} characters, but at most "
+                f"{OFFSET_METADATA_MAX} are allowed"
             )
         new.append(NewOffset(each.topic_id, each.partition, each.offset, each.leader_epoch, each.metadata))
     return tuple(new)

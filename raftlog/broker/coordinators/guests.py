@@ -140,7 +140,10 @@ class Guests:
         protocol = next(iter(staged.guests[group_id][member.member_id]))
         for wanted, actual in ((request.protocol_type, CONSUMER), (request.protocol, protocol)):
             if wanted is not None and wanted != actual:
-                raise refusal("inconsistent_group_protocol", f"the member has {actual!r}, not {wanted!r}")
+                raise refusal(
+                    "inconsistent_group_protocol",
+                    f"the member uses protocol {actual!r}, but the request has {wanted!r}",
+                )
         if member.epoch < group.epoch and member.state != MemberState.UNREVOKED:
             self._coordinator.expect_call(group_id, member.member_id, now_ms)
             raise rebalancing(group_id)
@@ -256,8 +259,8 @@ def _check_protocols(staged: GroupsState, request: JoinRequest) -> None:
     ):
         raise refusal(
             "inconsistent_group_protocol",
-            f"the members of group {group_id!r} do not know {request.protocol_type!r} with "
-            f"{', '.join(request.protocols) or 'no protocol'}",
+            f"the members of group {group_id!r} do not support protocol type {request.protocol_type!r} "
+            f"with {', '.join(request.protocols) or 'no protocol'}",
         )
     size = sum(len(data) for each in (*others, request.protocols) for data in each.values())
     count = len(staged.groups[group_id].members.keys() - own)

@@ -126,16 +126,20 @@ class ShareGroups:
             group = self._groups[group_id] = ShareGroup()
         member = None if group is None else group.members.get(member_id)
         if group is None or (member is None and request.epoch != JOIN_EPOCH):
-            raise refusal("unknown_member_id", f"{member_id} is no member of share group {group_id!r}")
+            raise refusal("unknown_member_id", f"{member_id} is not a member of share group {group_id!r}")
         if request.epoch == LEAVE_EPOCH:
             self._remove(group_id, group, [member_id])
             return LEAVE_EPOCH, None
         if member is None:
             if len(group.members) >= MEMBERS_MAX:
-                raise refusal("group_max_size_reached", f"a share group has at most {MEMBERS_MAX} members")
+                raise refusal(
+                    "group_max_size_reached", f"a share group can have at most {MEMBERS_MAX} members"
+                )
             member = ShareMember(member_id)
         elif request.epoch not in (JOIN_EPOCH, member.epoch, member.before):
-            message = f"{member_id} has epoch {member.epoch} and not {request.epoch}: it has to join again"
+            message = (
+                f"member {member_id} is at epoch {member.epoch}, not {request.epoch}, and must join again"
+            )
             raise refusal("fenced_member_epoch", message)
         return self._renew(group, member, request, now_ms, view)
 

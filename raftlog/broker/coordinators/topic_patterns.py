@@ -52,7 +52,8 @@ def check_expressions(expressions: Collection[str]) -> None:
     """Raise InvalidPattern if a user's request has too many regular expressions, or one that is too long."""
     if len(expressions) > PATTERNS_MAX or any(len(each) > EXPRESSION_CHARS_MAX for each in expressions):
         raise InvalidPattern(
-            f"at most {PATTERNS_MAX} regular expressions of {EXPRESSION_CHARS_MAX} characters are matched"
+            f"a request can have at most {PATTERNS_MAX} regular expressions of up to "
+            f"{EXPRESSION_CHARS_MAX} characters each"
         )
 
 

@@ -239,7 +239,9 @@ class TransactionCoordinator:
         if not 0 < len(transactional_id) <= ID_LENGTH_MAX:
             raise ConfigError(f"a transactional id must have 1 to {ID_LENGTH_MAX} characters")
         if not 0 < timeout_ms <= self._timeout_ms_max:
-            raise ConfigError(f"transaction timeout {timeout_ms} ms is not in 1 to {self._timeout_ms_max}")
+            raise ConfigError(
+                f"the transaction timeout must be from 1 to {self._timeout_ms_max} ms, got {timeout_ms} ms"
+            )
 
     def enlist(
         self,
@@ -406,7 +408,7 @@ class TransactionCoordinator:
         ):
             return found.number
         raise InvalidTransaction(
-            f"{transactional_id!r}: no transaction is open in which this partition or group takes part"
+            f"{transactional_id!r} has no open transaction that includes this partition or group"
         )
 
     def _end_unused(
@@ -616,7 +618,8 @@ class TransactionCoordinator:
                 known = (each.identity, *(() if ending is None else (ending.identity,)))
                 if any(identity.producer_id == one.producer_id for one in known):
                     raise InvalidTransaction(
-                        f"producer {identity.producer_id} belongs to {each.transactional_id!r}: give that id"
+                        f"producer {identity.producer_id} belongs to {each.transactional_id!r}: specify "
+                        "that transactional id"
                     )
         return Marker(*identity, self.term, commit=False, number=ANY_NUMBER)
 
@@ -633,7 +636,8 @@ def check_groups(groups: Collection[str]) -> None:
     """Raise ConfigError if there are too many groups for one transaction, or a group id is too long."""
     if len(groups) > GROUPS_MAX or any(len(name) > ID_LENGTH_MAX for name in groups):
         raise ConfigError(
-            f"a transaction has at most {GROUPS_MAX} groups, each of at most {ID_LENGTH_MAX} characters"
+            f"a transaction can have at most {GROUPS_MAX} groups, each with an id of at most "
+            f"{ID_LENGTH_MAX} characters"
         )
 
 
@@ -704,7 +708,8 @@ def _check_expected(old: Transaction, expected: Identity) -> None:
 def _check_hanging(transaction: Transaction, identity: Identity, target: Target) -> None:
     if identity == transaction.identity:
         raise InvalidTransaction(
-            f"{tuple(identity)} is the current identity of {transaction.transactional_id!r}: abort that"
+            f"{tuple(identity)} is the current producer id and epoch of {transaction.transactional_id!r}: "
+            "abort that transactional id instead"
         )
     ended = transaction.ended
     if ended is not None and identity == ended.identity and target in ended.partitions:
@@ -723,7 +728,8 @@ def _nothing_begun(transaction: Transaction) -> InvalidTransaction:
 
 def _fenced_error(transaction: Transaction, identity: Identity) -> ProducerFenced:
     return ProducerFenced(
-        f"{transaction.transactional_id!r}: {tuple(identity)} is fenced by {tuple(transaction.identity)}",
+        f"{transaction.transactional_id!r}: producer id and epoch {tuple(identity)} are fenced by "
+        f"{tuple(transaction.identity)}",
         epoch=transaction.identity.epoch,
     )
 

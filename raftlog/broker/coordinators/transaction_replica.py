@@ -523,7 +523,9 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
 
         def on_written(target: Target, error: RaftlogError | None) -> None:
             if not is_marker_done(error):
-                logger.info("%s: a later coordinator completes %r: %s", self.name, name, error)
+                logger.info(
+                    "%s: a newer coordinator will complete the transaction of %r: %s", self.name, name, error
+                )
                 return
             left.discard(target)
             if not left:
@@ -619,7 +621,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 self.log_command(staged, command, ignore_result)
                 self._decide_delayed(name)
         except RaftlogError as error:
-            logger.debug("%s: transaction of %r is completed later: %s", self.name, name, error)
+            logger.debug("%s: completing the transaction of %r is postponed: %s", self.name, name, error)
             again = partial(self._complete_transaction, coordinator, name, written)
             asyncio.get_running_loop().call_later(_RETRY_S, again)
 
@@ -654,7 +656,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             for command in coordinator.expired(staged, before_ms):
                 self.log_command(staged, command, ignore_result)
         except RaftlogError as error:
-            logger.debug("%s: transactions are checked for timeouts later: %s", self.name, error)
+            logger.debug("%s: the scan for timed-out transactions is postponed: %s", self.name, error)
         if self._coordinator is not None and self.staged is not None:
             known = self.staged.transactions.values()
             due = [self._coordinator.due_ms(each) for each in known if each.phase is Phase.ONGOING]
@@ -756,11 +758,11 @@ def _check_participants(image: MetadataState, partitions: Iterable[Target], grou
     for topic_id, partition in partitions:
         topic = image.topic_by_id(topic_id)
         if topic is None or not 0 <= partition < len(topic.partitions):
-            raise UnknownReplica(f"partition {partition} of topic {topic_id.hex()} is not known here")
+            raise UnknownReplica(f"this broker does not know partition {partition} of topic {topic_id.hex()}")
         if topic.internal:
             raise InvalidTopic(f"topic {topic.name!r} is internal and cannot take part in transactions")
     if groups and internal_topic(image, GROUPS_TOPIC) is None:
-        raise UnknownReplica(f"{GROUPS_TOPIC} is not known here yet")
+        raise UnknownReplica(f"this broker does not know the topic {GROUPS_TOPIC} yet")
 
 
 def _transaction_row(transaction: Transaction) -> TransactionRow:

@@ -124,7 +124,7 @@ class AccessControl:
 
     def _refresh(self) -> None:
         if not self.is_current:
-            raise Busy("the broker is starting, and does not know yet who may do what")
+            raise Busy("the broker is starting and has not loaded the current access rules yet; try again")
         image = self._get_image()
         if image.access_revision != self._revision:
             self._revision = image.access_revision

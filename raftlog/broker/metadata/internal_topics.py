@@ -36,7 +36,7 @@ def check_reserved(name: str, internal: bool) -> None:
     if internal and name not in COORDINATOR_TOPICS:
         raise InvalidTopic(f"there is no internal topic {name!r}")
     if not internal and name in (METADATA_TOPIC, *COORDINATOR_TOPICS):
-        raise InvalidTopic(f"topic {name!r} is internal: brokers alone make, write and delete it")
+        raise InvalidTopic(f"topic {name!r} is internal: only brokers can create, write or delete it")
 
 
 def internal_topic(image: MetadataState, name: str) -> Topic | None:

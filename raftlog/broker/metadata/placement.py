@@ -80,10 +80,11 @@ def place_replicas(
         ConfigError: ``partitions`` is below 1.
     """
     if partitions < 1:
-        raise ConfigError(f"a topic has at least 1 partition, not {partitions}")
+        raise ConfigError(f"a topic must have at least 1 partition, got {partitions}")
     if not 1 <= replication_factor <= len(brokers):
         raise InvalidReplicationFactor(
-            f"replication factor {replication_factor} is not in 1 to {len(brokers)}, the number of brokers",
+            f"the replication factor must be from 1 to {len(brokers)} (the number of brokers), got "
+            f"{replication_factor}",
             replication_factor=replication_factor,
             brokers=len(brokers),
         )

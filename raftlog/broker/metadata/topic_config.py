@@ -61,8 +61,8 @@ _LONG_INTERVAL_LEVEL: Final = 2
 """The feature level from which ``flush_interval_ms`` may exceed ``FLUSH_INTERVAL_MS_MAX``."""
 _FLUSH_ARCHIVE_LEVEL: Final = 6
 _FIXED: Final = {
-    "segment_bytes": "all replicas of a partition cut its log into the same segments",
-    "flush": "replicas must know after a power cut whether they may lack acknowledged records",
+    "segment_bytes": "all replicas of a partition must split its log into the same segments",
+    "flush": "replicas must know after a power failure whether they may lack acknowledged records",
     "flush_interval_ms": "it is part of each replica's manifest",
 }
 """The settings that cannot be changed after a topic is created, each with the reason."""
@@ -99,8 +99,8 @@ def changed_config(topic: Topic, changes: Mapping[str, Any], replace: bool = Fal
         is_free = name != "segment_bytes" and "interval" not in (before.flush, after.flush)
         if now != then and not is_free:
             raise ConfigError(
-                f"{name} of topic {topic.name!r} stays {now!r}, because {reason}: for {then!r}, create "
-                "another topic"
+                f"{name} of topic {topic.name!r} cannot be changed from {now!r}, because {reason}: to use "
+                f"{then!r}, create another topic"
             )
     check_insync(after, min(len(partition.replicas) for partition in topic.partitions))
     return explicit_config(after)
@@ -111,7 +111,7 @@ def check_insync(settings: TopicConfig, replicas: int) -> None:
     promised, majority = int(settings.kafka_value("min.insync.replicas")), replicas // 2 + 1
     if promised > majority:
         raise ConfigError(
-            f"min.insync.replicas: '{promised}' is refused: records are acknowledged by a majority, which is "
+            f"min.insync.replicas cannot be {promised}: records are acknowledged by a majority, which is "
             f"{majority} of {replicas} replicas"
         )
 

@@ -92,21 +92,24 @@ class AdminRequests:
             return []
         if not current < wanted <= TOPIC_PARTITIONS_MAX:
             raise ConfigError(
-                f"topic {topic.name!r} has {current} partitions: their number can grow up to "
-                f"{TOPIC_PARTITIONS_MAX} and never shrink, so not to {wanted}"
+                f"cannot change topic {topic.name!r} from {current} to {wanted} partitions: the number "
+                f"can grow up to {TOPIC_PARTITIONS_MAX}, but never shrink"
             )
         if not request.allow_key_reorder:
             raise ConfigError(
-                f"with {wanted} partitions instead of {current} most keys of topic {topic.name!r} move to "
-                "other partitions, and records of a key are ordered within one partition only: set "
-                "allow_key_reorder=True (--allow-key-reorder) if that is fine, or if no record has a key"
+                f"with {wanted} partitions instead of {current}, most keys of topic {topic.name!r} move "
+                "to other partitions, and a key's records are only ordered within one partition: set "
+                "allow_key_reorder=True (--allow-key-reorder) if that is acceptable, or if no record has "
+                "a key"
             )
         replication = topic.replication or max(len(each.replicas) for each in topic.partitions)
         assignment = [list(each) for each in request.assignment] or self._broker.metadata.place_replicas(
             staged, wanted - current, replication
         )
         if len(assignment) != wanted - current:
-            raise ConfigError(f"brokers are named for {len(assignment)} of {wanted - current} new partitions")
+            raise ConfigError(
+                f"the replica assignment lists {len(assignment)} new partitions, expected {wanted - current}"
+            )
         return [AddPartitions(topic.topic_id, current, assignment)]
 
     def _configure_topic(self, request: ConfigureTopicRequest, payload: memoryview, reply: Reply) -> None:
@@ -132,9 +135,9 @@ class AdminRequests:
         settings = replica.settings
         if settings.is_compacted and not settings.has_retention:
             raise ConfigError(
-                f"topic {replica.log.spec.topic!r} keeps the newest record of each key (cleanup_policy="
-                f"{settings.cleanup_policy!r}): delete keys by records without a value, or let it have "
-                "cleanup_policy='compact,delete' first"
+                f"topic {replica.log.spec.topic!r} keeps the newest record of each key "
+                f"(cleanup_policy={settings.cleanup_policy!r}): delete keys by writing records without a "
+                "value, or set cleanup_policy='compact,delete' first"
             )
 
         def done(start: Any, error: RaftlogError | None) -> None:
@@ -149,7 +152,7 @@ class AdminRequests:
         def decide() -> list[Command]:
             for broker_id in request.brokers:
                 if broker_id not in staged.brokers:
-                    raise ConfigError(f"no broker {broker_id}")
+                    raise ConfigError(f"there is no broker {broker_id}")
             return [
                 SetDraining(broker_id, request.draining)
                 for broker_id in request.brokers
@@ -165,7 +168,8 @@ class AdminRequests:
 def _check_factor(staged: MetadataState, factor: int) -> None:
     if not 0 <= factor <= len(staged.brokers):
         raise InvalidReplicationFactor(
-            f"replication factor {factor} is not in 1 to {len(staged.brokers)}, the number of brokers",
+            f"the replication factor must be from 1 to {len(staged.brokers)} (the number of brokers), got "
+            f"{factor}",
             replication_factor=factor,
             brokers=len(staged.brokers),
         )

@@ -305,7 +305,7 @@ class RequestDispatcher:
             except Exception as bug:  # noqa: BLE001 - a bug that hits one batch must not fail the others
                 message = f"error while handling a batch for partition {to.partition}"
                 asyncio.get_running_loop().call_exception_handler({"message": message, "exception": bug})
-                answer.settle(number, None, RaftlogError(f"internal error of the broker: {bug!r}"))
+                answer.settle(number, None, RaftlogError(f"internal broker error: {bug!r}"))
 
     def _produce_unacknowledged(
         self, message: rpc.ProduceRequest, payload: memoryview, find: FindReplica
@@ -471,7 +471,7 @@ class RequestDispatcher:
 
     async def _add_broker(self, request: rpc.JoinRequest) -> rpc.JoinResponse:
         if len(request.disk_id) != 16:
-            raise ProtocolError(f"a disk id must have 16 bytes, not {len(request.disk_id)}")
+            raise ProtocolError(f"a disk id must have 16 bytes, got {len(request.disk_id)}")
         broker = self._broker
         added, founders = await broker.metadata.call(
             AddBroker(request.disk_id, request.node_id, request.zone, request.level)

@@ -90,8 +90,8 @@ class FetchSessions:
         if held.room.is_full and not held.is_told:
             held.is_told = True
             logger.warning(
-                "%r wants more partitions than are remembered for one client (%d) or for all (%d): it has to "
-                "ask for the others again and again",
+                "%r wants more partitions than fetch sessions can remember for one client (%d) or for all "
+                "clients (%d), so it has to keep polling for the rest",
                 connection,
                 CONNECTION_MAX,
                 BROKER_MAX,

@@ -41,7 +41,7 @@ def _find_lost(replica: PartitionReplica, offset: int, error: DamagedData) -> tu
             return following, "damaged, and no other replica has them"
     if offset < replica.log.start_offset:
         for volume in replica.find_volumes(offset, offset + 1):
-            return volume.end_offset, f"damaged in the archive, or gone: {error.message}"
+            return volume.end_offset, f"damaged or missing in the archive: {error.message}"
     return None
 
 
@@ -54,6 +54,7 @@ def _missing(log: ReplicaLog, offset: int, following: int, why: str) -> CorruptB
         partition=partition,
         offset=offset,
         next_offset=following,
-        hint=f"go on behind them with consumer.seek(({topic!r}, {partition}), {following}); a group without "
-        f"members with log.reset_offsets(group, {topic!r}, {{({topic!r}, {partition}): {following}}})",
+        hint=f"skip them with consumer.seek(({topic!r}, {partition}), {following}), or for a group "
+        f"without members with log.reset_offsets(group, {topic!r}, "
+        f"{{({topic!r}, {partition}): {following}}})",
     )

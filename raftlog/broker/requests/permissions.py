@@ -249,7 +249,7 @@ def _offsets_of_partitions(
             topic = user.image.deletions[each.topic_id][1]
         if topic is None or each.partition >= len(topic.partitions):
             raise UnknownReplica(
-                f"partition {each.partition} of topic {each.topic_id.hex()} is not known here"
+                f"this broker does not know partition {each.partition} of topic {each.topic_id.hex()}"
             )
 
 

@@ -25,7 +25,8 @@ def split_batches(request: ProduceRequest, payload: memoryview) -> list[memoryvi
     lengths = request.lengths
     if len(lengths) + 1 != len(request.partitions) or any(length < 0 for length in lengths):
         raise ProtocolError(
-            f"batches of {lengths} bytes and one more do not match {len(request.partitions)} partitions"
+            f"the request has {len(request.partitions)} partitions and must give the length of every "
+            f"batch but the last, got lengths {lengths}"
         )
     batches = []
     position = 0
@@ -34,7 +35,7 @@ def split_batches(request: ProduceRequest, payload: memoryview) -> list[memoryvi
         position += length
     if position > len(payload):
         raise ProtocolError(
-            f"batches of {lengths} bytes and one more are longer than the payload of {len(payload)}"
+            f"the batch lengths {lengths} add up to more than the payload of {len(payload)} bytes"
         )
     batches.append(payload[position:])
     return batches

@@ -79,7 +79,9 @@ class ProducerClaims:
         try:
             owner = await self._enlistments.find_owner(producer_id)
         except RaftlogError as error:  # wrap it, because it may name the leader of another partition
-            raise Busy(f"nobody can say now whose producer {producer_id} is: {error}") from error
+            raise Busy(
+                f"cannot find the transactional id of producer {producer_id} right now: {error}"
+            ) from error
         if owner is None:
             return ""
         if len(self._owners) >= _REMEMBERED_MAX:

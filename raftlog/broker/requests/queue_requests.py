@@ -114,14 +114,14 @@ class QueueRequests:
         if upgrade is not None:
             raise upgrade
         if not 0 < len(group) <= ID_LENGTH_MAX:
-            raise ConfigError(f"the group of a queue has 1 to {ID_LENGTH_MAX} characters")
+            raise ConfigError(f"a queue's group must have 1 to {ID_LENGTH_MAX} characters")
         if len(worker) > _WORKER_CHARS_MAX:
-            raise ConfigError(f"the id of a worker has at most {_WORKER_CHARS_MAX} characters")
+            raise ConfigError(f"a worker id must have at most {_WORKER_CHARS_MAX} characters")
         topic = self._broker.image.topic_by_id(topic_id)
         if topic is None:
             raise UnknownReplica(f"broker {self._broker.broker_id} knows no topic with id {topic_id.hex()}")
         if topic.internal:
-            raise InvalidTopic(f"topic {topic.name!r} is internal: it holds no tasks")
+            raise InvalidTopic(f"topic {topic.name!r} is internal and cannot be used as a queue")
 
     def _rights(self, reply: Reply) -> QueueRights:
         connection = reply.connection
@@ -132,7 +132,7 @@ class QueueRequests:
     def _take(self, request: TakeTasksRequest, payload: memoryview, reply: Reply) -> None:
         self._check(request.topic_id, request.group_id, request.worker)
         if request.worker == NO_WORKER:
-            raise ConfigError("a worker has an id")
+            raise ConfigError("a worker id must not be empty")
         _check_once(request.held)
         for rate in filter(None, (request.rate, request.key_rate)):
             _check_rate(rate)
@@ -176,7 +176,9 @@ class QueueRequests:
     def _report(self, request: ReportTasksRequest, payload: memoryview, reply: Reply) -> None:
         self._check(request.topic_id, request.group_id, request.worker)
         if any(not 0 <= part <= 1 or len(note) > NOTE_CHARS_MAX for _, part, note in request.progress):
-            raise ConfigError(f"progress is from 0 to 1, with a note of {NOTE_CHARS_MAX} characters at most")
+            raise ConfigError(
+                f"progress must be from 0 to 1, and its note must have at most {NOTE_CHARS_MAX} characters"
+            )
         if not 0 <= request.limit_ms <= _DELAY_MS_MAX:
             request = replace(request, limit_ms=min(max(request.limit_ms, 0), _DELAY_MS_MAX))
         replica = self._broker.replicas.partition(request.topic_id, request.partition)
@@ -243,7 +245,9 @@ class QueueRequests:
         if upgrade is not None:
             raise upgrade
         if request.producer is not None:
-            raise ConfigError("a transaction writes the results of its tasks itself")
+            raise ConfigError(
+                "results cannot be attached to tasks in a transaction: write them in the transaction instead"
+            )
         topic = self._broker.image.topic_by_id(request.topic_id)
         assert topic is not None, "it was checked"
         rights.check_write(name_with_ending(topic.name, RESULTS_ENDING))
@@ -309,7 +313,7 @@ class QueueRequests:
         done = _unpack(row.done).without(lost)
         if request.producer is not None:
             if min(request.producer) < 0:
-                raise ConfigError(f"{request.producer} is no producer")
+                raise ConfigError(f"the producer id and epoch must not be negative, got {request.producer}")
             if lost:
                 raise TaskLost(
                     f"{replica.name} does not hold these tasks any more", offsets=list(lost.packed())
@@ -339,7 +343,9 @@ class QueueRequests:
 
     def _describe(self, request: DescribeQueuesRequest, payload: memoryview, reply: Reply) -> None:
         if request.tasks and (len(request.topics or ()) != 1 or len(request.groups or ()) != 1):
-            raise ConfigError("single tasks are those of one topic and one group")
+            raise ConfigError(
+                "to describe individual tasks, the request must name exactly one topic and one group"
+            )
         if request.names_only:
             reply.ok(DescribeQueuesResponse(self._names(request)))
         else:
@@ -487,12 +493,14 @@ class QueueRequests:
         elif request.action in (OPEN, MOVE):
             command = OpenQueue(group, start, keeps=keeps, moves=request.action == MOVE)
         else:
-            raise ConfigError(f"a queue can be opened, moved or deleted, not {request.action!r}")
+            raise ConfigError(f"the action must be to open, move or delete the queue, got {request.action!r}")
         known = staged.queues.by_group.get(group)
         if known is None and request.action != DELETE:
             rights.check_room(replica)
             if request.leaves_reserve and is_reserved(len(staged.queues.by_group), QUEUES_MAX):
-                raise ConfigError(f"{replica.name} has nearly {QUEUES_MAX} queues", hint="delete some")
+                raise ConfigError(
+                    f"{replica.name} is close to its limit of {QUEUES_MAX} queues", hint="delete some queues"
+                )
         response = AlterQueueResponse(keeps or (known is not None and known.keeps))
         refusal = staged.check_command(command)
         if known is not None and request.action != OPEN:
@@ -507,7 +515,7 @@ class QueueRequests:
             return
         replica.queue_command(command, done)
         if request.action != OPEN:
-            self._broker.queues.forget(replica, group, Busy(f"queue {group!r} begins anew"))
+            self._broker.queues.forget(replica, group, Busy(f"queue {group!r} is being reset"))
 
     def _refuse_in_use(self, replica: PartitionReplica, group: str, action: str) -> RaftlogError | None:
         """Return an error if workers are using a queue that is to be moved or deleted.
@@ -522,7 +530,7 @@ class QueueRequests:
             return None
         members = sorted({names.get(worker, worker) for worker in using})
         return GroupNotEmpty(
-            f"workers of group {group!r} take tasks: {', '.join(members)}",
+            f"workers of group {group!r} are still taking tasks: {', '.join(members)}",
             members=members,
             hint="stop them first",
         )
@@ -531,26 +539,26 @@ class QueueRequests:
 def _check_once(rows: Sequence[HeldTasks | SettledTasks]) -> None:
     """Reject duplicate partitions, because each row can take time proportional to the gaps in its queue."""
     if len(rows) > 1 and len({row.partition for row in rows}) < len(rows):
-        raise ConfigError("a worker names a partition twice")
+        raise ConfigError("a worker's request must not name a partition twice")
 
 
 def _check_rate(rate: float) -> None:
     if not RATE_MIN <= rate <= RATE_MAX:
-        raise ConfigError(f"a rate is from {RATE_MIN:g} to {RATE_MAX:g} tasks a second, not {rate}")
+        raise ConfigError(f"a rate must be from {RATE_MIN:g} to {RATE_MAX:g} tasks per second, got {rate}")
 
 
 def _named(row: HeldTasks) -> Runs:
     try:
         return row.named()
     except ValueError as error:
-        raise ConfigError(f"a worker names no set of offsets: {error}") from error
+        raise ConfigError(f"the worker sent an invalid set of offsets: {error}") from error
 
 
 def _unpack(packed: Any) -> Runs:
     try:
         return Runs.unpack(packed)
     except ValueError as error:
-        raise ConfigError(f"a worker names no set of offsets: {error}") from error
+        raise ConfigError(f"the worker sent an invalid set of offsets: {error}") from error
 
 
 def _joined(lost: Runs, refused: Any) -> tuple[int, ...]:

@@ -68,7 +68,7 @@ class QueueRights:
         own = sum(self._allows(Operation.READ, Resource.GROUP, group) for group in groups)
         if own >= FEW:
             raise ConfigError(
-                f"{replica.name} has {len(groups)} of {QUEUES_MAX} queues, and {own} are those of "
-                f"{self.principal}: the others are for users with fewer than {FEW}",
-                hint="delete some",
+                f"{replica.name} has {len(groups)} of at most {QUEUES_MAX} queues, and {own} belong to "
+                f"{self.principal}: the remaining ones are reserved for users with fewer than {FEW}",
+                hint="delete some queues",
             )

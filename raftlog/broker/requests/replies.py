@@ -38,5 +38,5 @@ def failing(reply: Reply) -> Iterator[None]:
         reply.fail(error)
     except Exception as bug:  # report any bug to the client, then re-raise
         # Do not leave the client waiting for its timeout. The exception is logged when the task ends.
-        reply.fail(RaftlogError(f"internal error of the broker: {bug!r}"))
+        reply.fail(RaftlogError(f"internal broker error: {bug!r}"))
         raise

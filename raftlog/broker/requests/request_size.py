@@ -22,7 +22,7 @@ def check_size(request: Struct) -> None:
             if isinstance(value, list):
                 count += _count_within(value)
     if count > ITEMS_MAX:
-        raise ConfigError(f"a request names at most {ITEMS_MAX} things, and this one {count}")
+        raise ConfigError(f"a request can name at most {ITEMS_MAX} items, got {count}")
 
 
 def _count_within(rows: Sequence[Any]) -> int:

@@ -120,7 +120,7 @@ class SecurityRequests:
 
         def decide(staged: MetadataState) -> list[Command]:
             if request.user is None and request.client_id is None:
-                raise ConfigError("a quota is that of a user, of a client id, or of both together")
+                raise ConfigError("a quota must name a user, a client id, or both")
             before = staged.quotas.get((request.user, request.client_id), {})
             limits.update(changed_limits(before, request.limits))
             return [] if limits == before else [SetQuota(request.user, request.client_id, limits)]
@@ -191,9 +191,9 @@ def _choose(acls: Mapping[Acl, None], filters: Sequence[AclFilter]) -> Iterator[
 def _user_change(known: User | None, request: AlterUserRequest) -> Command:
     name = parse_user(request.name)
     if known is None and (request.exists or not any(request.verifiers.values())):
-        raise UnknownUser(f"no user {name!r}", user=name)
+        raise UnknownUser(f"there is no user {name!r}", user=name)
     if known is not None and request.exists is False:
-        raise UserExists(f"user {name!r} exists", user=name)
+        raise UserExists(f"user {name!r} already exists", user=name)
     before = {} if known is None else known.verifiers
     verifiers = {} if request.replace else dict(before)
     for mechanism, verifier in request.verifiers.items():

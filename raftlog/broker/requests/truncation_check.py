@@ -70,8 +70,8 @@ async def check(replica: PartitionReplica, wanted: FetchPartition) -> None:
     if agreed >= offset:
         agreed = offset - 1  # the log has a different record there, and none of that term is left
     raise LogTruncated(
-        f"{replica.name} does not hold the record before offset {offset}, of term {term}, any more; records "
-        f"before offset {agreed} may be unchanged",
+        f"{replica.name} no longer holds the record before offset {offset} (term {term}); records before "
+        f"offset {agreed} may be unchanged",
         offset=max(agreed, replica.machine.log_start),
     )
 

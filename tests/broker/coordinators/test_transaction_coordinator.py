@@ -371,7 +371,7 @@ def test_a_hanging_transaction_is_aborted_by_an_operator_and_one_in_use_is_not(a
     assert hanging(at.state, "x", first, P0) == Marker(7, 0, 1, False, ANY_NUMBER)
     with pytest.raises(InvalidTransaction):
         hanging(at.state, "x", following, P0)
-    with pytest.raises(InvalidTransaction, match="give that id"):
+    with pytest.raises(InvalidTransaction, match="specify that transactional id"):
         hanging(at.state, "", first, P0)
     with pytest.raises(UnknownTransactionalId):
         hanging(at.state, "y", first, P0)

@@ -164,7 +164,7 @@ def test_replication_factor_above_the_number_of_brokers(world: World, factor: in
     with pytest.raises(InvalidReplicationFactor) as caught:
         world.call(connection, create_request("wide", 1, factor))
     assert str(factor) in str(caught.value)
-    assert "3, the number of brokers" in str(caught.value)
+    assert "3 (the number of brokers)" in str(caught.value)
     assert world.call(connection, create_request("wide", 1, 3))[0].created
 
 

@@ -60,7 +60,7 @@ def test_a_topic_whose_policy_was_stored_under_kafkas_name_changes_as_others_do(
     ("config", "reason"),
     [
         ({"segment_bytes": 1 << 20}, "the same segments"),
-        ({"flush": "interval"}, "power cut"),
+        ({"flush": "interval"}, "power failure"),
         ({"retention_ms": "soon"}, "retention_ms"),
         ({"retention": 5}, "did you mean"),
         ({"message.timestamp.after.max.ms": 60_000}, "whatever their timestamps"),
@@ -79,9 +79,9 @@ def test_storage_settings_may_be_repeated_as_they_are() -> None:
     }
     assert changed_config(topic(), {"flush_interval_ms": 5}) == {"flush_interval_ms": 5}, "without effect"
     interval = topic(flush="interval")
-    with pytest.raises(ConfigError, match="flush_interval_ms of topic 't' stays 1000"):
+    with pytest.raises(ConfigError, match="flush_interval_ms of topic 't' cannot be changed from 1000"):
         changed_config(interval, {"flush_interval_ms": 5})
-    with pytest.raises(ConfigError, match="flush of topic 't' stays 'interval'"):
+    with pytest.raises(ConfigError, match="flush of topic 't' cannot be changed from 'interval'"):
         changed_config(interval, {"flush": None})
 
 
@@ -244,7 +244,7 @@ def test_internal_and_unknown_topics_are_refused(host: Host) -> None:
         ask(host, lambda admin: admin.alter_topic("__groups", {"retention_ms": 5}, 30.0))
     with pytest.raises(UnknownTopic):
         ask(host, lambda admin: admin.alter_topic("u", {"retention_ms": 5}, 30.0))
-    with pytest.raises(ConfigError, match="names the settings"):
+    with pytest.raises(ConfigError, match="settings to change"):
         ask(host, lambda admin: admin.alter_topic(TOPIC, {}, 30.0))
 
 

@@ -171,7 +171,7 @@ def test_past_the_limit_partitions_are_answered_at_once(
     response, payload = world.answer(reader.ask((3, 0), (2, 0)))
     assert response.numbers == [4, 5]
     assert values_of(payload) == [b"a"], "all records are still to be had"
-    assert caplog.text.count("more partitions than are remembered") == 1
+    assert caplog.text.count("more partitions than fetch sessions can remember") == 1
 
 
 def test_a_leader_that_loses_office_says_so_once() -> None:

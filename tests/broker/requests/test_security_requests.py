@@ -98,7 +98,9 @@ def test_passwords_of_single_mechanisms(world: World) -> None:
     one: dict[str, Verifier | None] = {SHA_256: verifiers[SHA_256]}
     refuse(world, connection, AlterUserRequest("ann", one, exists=True), UnknownUser, "no user 'ann'")
     world.call(connection, AlterUserRequest("ann", one, replace=False))
-    refuse(world, connection, AlterUserRequest("ann", one, exists=False), UserExists, "user 'ann' exists")
+    refuse(
+        world, connection, AlterUserRequest("ann", one, exists=False), UserExists, "user 'ann' already exists"
+    )
     world.call(
         connection, AlterUserRequest("ann", {"SCRAM-SHA-512": verifiers["SCRAM-SHA-512"]}, replace=False)
     )
@@ -120,7 +122,7 @@ def test_what_nobody_can_set(world: World) -> None:
         (AlterUserRequest("ann", {"MD5": verifier}), "unknown mechanism 'MD5'"),
         (AlterUserRequest("ann", {"SCRAM-SHA-512": verifier}), "no verifier for SCRAM-SHA-512"),
         (AlterUserRequest("ann", {SHA_256: weak}), "4096 to 1000000 iterations, not 1"),
-        (AlterQuotaRequest(None, None, {"producer_byte_rate": 1.0}), "of a user, of a client id"),
+        (AlterQuotaRequest(None, None, {"producer_byte_rate": 1.0}), "must name a user, a client id"),
         (AlterQuotaRequest("ann", None, {"producer-byte-rat": 1.0}), "did you mean 'producer_byte_rate'"),
         (AlterQuotaRequest("ann", None, {"producer_byte_rate": 0}), "not a number above 0"),
         (AlterAclsRequest((Acl(acl.resource, "x", acl.pattern, "ann", "*", acl.operation, acl.permission),)),

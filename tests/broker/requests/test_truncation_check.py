@@ -95,7 +95,7 @@ def test_it_goes_on_where_the_two_agree(reset: str, fresh: int, caplog: pytest.L
     with caplog.at_level(logging.WARNING, "raftlog"):
         found = reader.read(fresh)
     assert [offset for offset, _ in found] == list(range(NEXT, NEXT + fresh))
-    assert "does not hold the record before offset 8" in caplog.text
+    assert "no longer holds the record before offset 8" in caplog.text
     rename(host, 2)
     assert [offset for offset, _ in reader.read(2)] == [NEXT + fresh, NEXT + fresh + 1]
     reader.close()
