@@ -1,4 +1,4 @@
-"""Fixtures of the client's tests."""
+"""Fixtures for the client's tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.client.fake_cluster import SimWorld
 
 @pytest.fixture
 def world() -> Iterator[SimWorld]:
-    """Three fake brokers in virtual time."""
+    """Provide three fake brokers that run in virtual time."""
     made = SimWorld()
     yield made
     made.close()

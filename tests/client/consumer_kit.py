@@ -1,4 +1,4 @@
-"""A consumer in virtual time, and a partition with records."""
+"""Helpers that fill a fake partition with records and run a consumer in virtual time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ TOPIC = "orders"
 
 
 def fill(partition: FakePartition, start: int, end: int, *, per_batch: int = 10) -> None:
-    """Append records of values start to end - 1, their timestamps a hundred times that."""
+    """Append records with the values ``start`` to ``end - 1``. A batch's timestamp is 100 times its first
+    value.
+    """
     for first in range(start, end, per_batch):
         values = [b"%04d" % number for number in range(first, min(first + per_batch, end))]
         partition.append(memoryview(encode_batch(values, None, first * 100)), 0)

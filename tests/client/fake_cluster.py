@@ -1,9 +1,9 @@
-"""A cluster that does what a test tells it: brokers on the real RpcServer, partitions in memory, faults by
-script.
+"""A scriptable fake cluster: brokers on the real RpcServer, partitions in memory, and faults injected by the
+test.
 
-Deduplication is the production state machine's, so a client that breaks the rules of sequences is found out.
-It runs on any loop: the simulated one (:class:`SimWorld`) for everything with time in it, a real one for the
-blocking handles.
+Deduplication uses the production state machine, so a client that violates the sequence number rules is
+caught. The cluster runs on any event loop: the simulated one (:class:`SimWorld`) for tests that depend on
+time, or a real one for the blocking handles.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ PORT = 9092
 TOPIC = "orders"
 
 Fault = Callable[["FakeBroker", "FakePartition", memoryview, "Answer"], None]
-"""What a broker does with one batch instead of appending and answering."""
+"""A function that handles one produced batch in place of the normal append and response."""
 
 
 class BatchReply:
-    """The answer to one batch of a request of several."""
+    """The response to one batch in a produce request that has several."""
 
     def __init__(self, answer: BatchAnswer, number: int) -> None:
         self._answer = answer
@@ -68,7 +68,7 @@ Answer = Reply | BatchReply
 
 
 class FakeCluster:
-    """The brokers, and what they share."""
+    """A set of fake brokers, with their shared topics and injected faults."""
 
     def __init__(self, brokers: int = 3, cluster_id: str = "c1") -> None:
         self.cluster_id = cluster_id
@@ -80,21 +80,21 @@ class FakeCluster:
         self.producer_ids = 1000
         self.refuse_identity: Callable[[int], RaftlogError | None] = lambda broker_id: None
         self.requests: list[tuple[int, rpc.Struct]] = []
-        """(broker id, request) of everything that came."""
+        """Every request received so far, as (broker id, request)."""
         self.faults: deque[Fault | None] = deque()
-        """For the next batches, one each; None: nothing wrong."""
+        """The faults to inject into the next batches, one per batch. None lets a batch succeed."""
         self.every_fault: Fault | None = None
-        """For all batches when ``faults`` is empty."""
+        """The fault to inject into every batch once ``faults`` is empty."""
         self.create_faults: deque[RaftlogError] = deque()
-        """Raised after the next topics were created, one each."""
+        """Errors to raise after the next topics have been created, one per topic."""
         self.fetch_errors: deque[RaftlogError] = deque()
         self.has_sessions = True
-        """False: brokers of the first release, which know no fetch sessions."""
+        """Set this to False to imitate brokers of the first release, which do not support fetch sessions."""
         self.born_leaderless = False
         self._next_topic = 0
 
     def create(self, name: str, partitions: int = 1, **config: Any) -> list[FakePartition]:
-        """Make a topic."""
+        """Create a topic, and return its partitions."""
         self._next_topic += 1
         topic_id = self._next_topic.to_bytes(16, "big")
         ids = sorted(self.brokers)
@@ -120,29 +120,29 @@ class FakeCluster:
         return partitions[-1]
 
     def delete(self, name: str) -> None:
-        """Drop a topic."""
+        """Delete a topic."""
         del self.topics[name]
         self.version += 1
 
     def move(self, partition: FakePartition, leader: int | None) -> None:
-        """Another leader, in a new term."""
+        """Give the partition another leader, in a new term."""
         partition.leader = leader
         partition.term += 1
         if leader is not None:
             partition.append_noop()
 
     def elect_all(self) -> None:
-        """Every partition gets its preferred leader."""
+        """Give every partition its preferred leader."""
         for partitions in self.topics.values():
             for partition in partitions:
                 self.move(partition, partition.replicas[0])
 
     def count(self, kind: type[rpc.Struct]) -> int:
-        """How many requests of this kind came."""
+        """Return the number of requests of this type received so far."""
         return sum(isinstance(request, kind) for _, request in self.requests)
 
     def batches(self) -> int:
-        """How many batches came."""
+        """Return the number of produced batches received so far."""
         return sum(len(each.partitions) for _, each in self.requests if isinstance(each, rpc.ProduceRequest))
 
     def find(self, topic_id: bytes, index: int) -> FakePartition:
@@ -161,13 +161,13 @@ class FakeCluster:
 
     @property
     def bootstrap(self) -> Bootstrap:
-        """How to reach it."""
+        """The Bootstrap with which clients connect to the fake cluster."""
         addresses = tuple(broker.address for broker in self.brokers.values())
         return Bootstrap("fake", self.cluster_id, SECRET, addresses)
 
 
 class FakeBroker:
-    """One broker: the Handler of an RpcServer."""
+    """One fake broker, which implements the Handler of an RpcServer."""
 
     def __init__(self, cluster: FakeCluster, broker_id: int) -> None:
         self.cluster = cluster
@@ -178,9 +178,9 @@ class FakeBroker:
         self.server: RpcServer
         self.up = True
         self.silent = False
-        """Take requests and answer nothing."""
+        """If True, the broker accepts requests but never responds."""
         self.blind = False
-        """Its metadata is from before every topic."""
+        """If True, the broker serves stale metadata from before any topic was created."""
         self.one_way: list[bytes] = []
         self.sessions: dict[tuple[ServerConnection, int], _Session] = {}
 
@@ -199,7 +199,7 @@ class FakeBroker:
         self.address = await self.server.start(host, port)
 
     async def restart(self, runtime: Runtime, host: str) -> None:
-        """Come back as a new process at another address."""
+        """Restart the broker as a new process at another address."""
         self.incarnation += 1
         await self.start(runtime, host, PORT)
 
@@ -209,7 +209,7 @@ class FakeBroker:
             connection.close(RaftlogError("dropped by the test"))
 
     async def stop(self) -> None:
-        """Go down: connections break, nobody listens."""
+        """Stop the broker: break its connections and close its listener."""
         self.up = False
         await self.server.close()
 
@@ -314,7 +314,7 @@ class FakeBroker:
                 one.fail(error)
 
     def settle(self, send: Callable[[], None]) -> None:
-        """Parts of answers leave at the end of the turn."""
+        """Send a partial response at the end of the current event loop iteration."""
         asyncio.get_running_loop().call_soon(send)
 
     def append_and_answer(self, partition: FakePartition, payload: memoryview, reply: Answer) -> None:
@@ -329,8 +329,8 @@ class FakeBroker:
             return rpc.OffsetAnswer(None, partition.state.next_offset, -1)
         if query.timestamp_ms == rpc.OFFSET_EARLIEST:
             return rpc.OffsetAnswer(None, partition.state.log_start, -1)
-        # like brokers of the first release, this knows batches: the answer is the start of the one that may
-        # hold the record
+        # Like brokers of the first release, resolve times only to batches: respond with the start of the
+        # batch that may hold the record.
         for frame in partition.frames:
             if frame[12] == FrameKind.BATCH:
                 records = decode_batch(frame[FRAME_HEADER_BYTES:], "", 0)
@@ -412,7 +412,7 @@ class _Fetch:
 
 
 class _Session:
-    """What one consumer wants of a broker."""
+    """One consumer's fetch session at a fake broker."""
 
     def __init__(self, broker: FakeBroker) -> None:
         self.broker = broker
@@ -439,7 +439,7 @@ class _Session:
                 waiting.append(self._look)
 
     def _look(self) -> None:
-        """A partition may have news: answer with what there is."""
+        """Check the partitions for new records, and respond with any that are available."""
         if self.reply is None:
             return
         parts = {number: read(self.broker, wanted) for number, wanted in self.wanted.items()}
@@ -461,7 +461,7 @@ class _Session:
 
 
 def read(broker: FakeBroker, wanted: rpc.FetchPartition) -> tuple[rpc.FetchedPartition, bytes]:
-    """What a broker says of a partition."""
+    """Return a broker's fetch result and data for one partition."""
     errors = broker.cluster.fetch_errors
     try:
         if errors:
@@ -479,12 +479,12 @@ def read(broker: FakeBroker, wanted: rpc.FetchPartition) -> tuple[rpc.FetchedPar
 
 
 def numbered(count: int) -> list[bytes]:
-    """Values that sort."""
+    """Return ``count`` numbered values whose byte order matches their numeric order."""
     return [b"%04d" % number for number in range(count)]
 
 
 async def send_singly(producer: aio.Producer, values: list[bytes], partition: int | None = 0) -> list[Any]:
-    """One batch each: a flush between closes it, without waiting."""
+    """Send each value in its own batch, without waiting for acknowledgements."""
     deliveries = []
     for value in values:
         deliveries.append(await producer.send(TOPIC, value, partition=partition))
@@ -496,7 +496,7 @@ async def send_singly(producer: aio.Producer, values: list[bytes], partition: in
 
 
 def refuse(error: RaftlogError) -> Fault:
-    """Answer with an error; nothing is appended."""
+    """Return a fault that responds with an error without appending the batch."""
 
     def fault(broker: FakeBroker, partition: FakePartition, payload: memoryview, reply: Answer) -> None:
         reply.fail(error)
@@ -505,7 +505,7 @@ def refuse(error: RaftlogError) -> Fault:
 
 
 def append_then(error: RaftlogError) -> Fault:
-    """Append, and answer with an error nevertheless."""
+    """Return a fault that appends the batch but responds with an error."""
 
     def fault(broker: FakeBroker, partition: FakePartition, payload: memoryview, reply: Answer) -> None:
         partition.append(payload, broker.runtime.wall_ms())
@@ -515,7 +515,7 @@ def append_then(error: RaftlogError) -> Fault:
 
 
 def lose_answer(broker: FakeBroker, partition: FakePartition, payload: memoryview, reply: Answer) -> None:
-    """Append, and break the connection before the answer."""
+    """Append the batch, and break the connection before responding."""
     partition.append(payload, broker.runtime.wall_ms())
     broker.drop_connections()
 
@@ -526,16 +526,16 @@ def lose_request(broker: FakeBroker, partition: FakePartition, payload: memoryvi
 
 
 def ignore(broker: FakeBroker, partition: FakePartition, payload: memoryview, reply: Answer) -> None:
-    """Neither append nor answer."""
+    """Drop the batch without appending it or responding."""
 
 
 def append_silently(broker: FakeBroker, partition: FakePartition, payload: memoryview, reply: Answer) -> None:
-    """Append and never answer."""
+    """Append the batch, but never respond."""
     partition.append(payload, broker.runtime.wall_ms())
 
 
 def move_to(leader: int) -> Fault:
-    """Leadership moves before the request is looked at."""
+    """Return a fault that moves the leadership just before the request is handled."""
 
     def fault(broker: FakeBroker, partition: FakePartition, payload: memoryview, reply: Answer) -> None:
         broker.cluster.move(partition, leader)
@@ -568,15 +568,15 @@ class SimWorld:
         )
 
     def log(self, node: str = "client") -> aio.Log:
-        """A Log; its handles are made and used within ``run``."""
+        """Return a Log. Its handles must be created and used inside ``run``."""
         return aio.Log(self.cluster.bootstrap, lambda _: self.client(node))
 
     def client(self, node: str = "client") -> ClusterClient:
-        """A client; to be made within ``run``."""
+        """Return a cluster client. Call this inside ``run``."""
         return ClusterClient(self.runtime(node), self.cluster.bootstrap, node)
 
     def run(self, work: Coroutine[Any, Any, T], *, node: str = "client", seconds: float = 300.0) -> T:
-        """Run as a process of the simulation."""
+        """Run a coroutine as a simulated process, and return its result."""
         task = self.loop.run_as(node, work)
         self.loop.run_until(task.done, seconds)
         return task.result()
@@ -595,4 +595,4 @@ FAULTS: dict[str, Fault] = {
     "no answer": ignore,
     "written, no answer": append_silently,
 }
-"""What may befall a batch, by name."""
+"""The faults that can be injected into a batch, by name."""

@@ -1,4 +1,4 @@
-"""One partition of the fake cluster, in memory: committed frames, and the production state machine."""
+"""An in-memory partition for the fake cluster, which uses the production state machine."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.record.compacted import without_records
 
 
 class FakePartition:
-    """One partition: committed frames, and the production state machine."""
+    """An in-memory partition: a list of committed log entries (frames) and the production state machine."""
 
     def __init__(self, topic: str, topic_id: bytes, index: int, replicas: list[int]) -> None:
         self.topic = topic
@@ -30,7 +30,7 @@ class FakePartition:
         self.waiting: list[Callable[[], None]] = []
 
     def append(self, batch: memoryview, time_ms: int) -> tuple[int, int]:
-        """Append a batch unless it is there already; (base offset, append time)."""
+        """Append a batch unless it is a duplicate, and return (base offset, append time)."""
         header = check_batch(batch)
         duplicate = self.state.check(header)
         if duplicate is not None:
@@ -40,7 +40,7 @@ class FakePartition:
         return base, time_ms
 
     def append_noop(self) -> None:
-        """What a new leader commits."""
+        """Append the no-op entry that a new leader commits."""
         self._frame(FrameKind.NOOP, b"", 0)
 
     def _frame(self, kind: FrameKind, payload: bytes, time_ms: int) -> None:
@@ -53,7 +53,7 @@ class FakePartition:
             wake()
 
     def lose_last(self) -> None:
-        """It forgets the last that was appended, as after ``raftlog recover``."""
+        """Lose the most recently appended entry, as can happen after ``raftlog recover``."""
         *kept, _ = self.frames
         self.frames, self.last_index, self.state = [], 0, PartitionState()
         for frame in kept:
@@ -62,7 +62,9 @@ class FakePartition:
             self.last_index += 1
 
     def compact(self, gone: Collection[int]) -> None:
-        """Remove the records of these offsets, and batches that are empty then. The last one stays."""
+        """Remove the records at these offsets, and any batches that become empty. The last batch is always
+        kept.
+        """
         kept = []
         for frame in self.frames:
             entry = Entry.parse(memoryview(frame))
@@ -76,7 +78,7 @@ class FakePartition:
         self.frames = kept
 
     def records(self) -> list[Record]:
-        """Everything in it."""
+        """Return all records in the partition."""
         found: list[Record] = []
         for frame in self.frames:
             for header, at in iter_frames(frame):
@@ -86,11 +88,11 @@ class FakePartition:
         return found
 
     def values(self) -> list[Any]:
-        """The values of everything in it."""
+        """Return the values of all records in the partition."""
         return [record.value for record in self.records()]
 
     def read(self, offset: int, bytes_max: int) -> list[bytes]:
-        """Frames from the one that holds ``offset`` on."""
+        """Return the encoded log entries (frames), starting with the one that contains ``offset``."""
         taken: list[bytes] = []
         size = 0
         for frame in self.frames:

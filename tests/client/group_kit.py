@@ -1,4 +1,6 @@
-"""Consumers of a group on a simulated cluster of production brokers, each a process of its own."""
+"""Helpers that run group consumers, each in its own simulated process, against simulated production
+brokers.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +24,12 @@ SECONDS_MAX = 120.0
 
 
 class GroupWorld:
-    """A cluster with a topic, a client of its own for the test, and readers.
+    """A simulated cluster with one topic, an admin client for the test, and any number of group members.
 
     Args:
-        partitions: of the topic.
-        seed: of everything.
-        brokers: how many.
+        partitions: The topic's number of partitions.
+        seed: The simulation's random seed.
+        brokers: The number of brokers.
     """
 
     def __init__(self, partitions: int = 4, *, seed: int = 1, brokers: int = 3, **options: Any) -> None:
@@ -45,7 +47,7 @@ class GroupWorld:
         self.cluster.close()
 
     def log(self, node: str) -> aio.Log:
-        """A client in a process of its own."""
+        """Return a Log in the simulated process ``node``."""
         return aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client(node))
 
     def run(self, work: Coroutine[Any, Any, T], node: str = "admin") -> T:
@@ -53,13 +55,13 @@ class GroupWorld:
         return self.cluster.run(work, node=node, seconds=SECONDS_MAX)
 
     def until(self, condition: Callable[[], bool], seconds: float = SECONDS_MAX) -> float:
-        """Let time pass until something is so; returns how much that took."""
+        """Advance virtual time until the condition holds, and return the seconds that took."""
         began = self.loop.time()
         self.loop.run_until(condition, seconds)
         return self.loop.time() - began
 
     def produce(self, start: int, end: int, *, partitions: Sequence[int] | None = None) -> None:
-        """Write values start to end - 1, in turn to all partitions."""
+        """Write the values ``start`` to ``end - 1``, round-robin across the partitions."""
 
         async def produce() -> None:
             count = len((await self.admin.describe_topic(TOPIC)).partitions)
@@ -71,13 +73,13 @@ class GroupWorld:
         self.run(produce())
 
     def reader(self, name: str, **settings: Any) -> Reader:
-        """A member that polls all the time."""
+        """Start a group member that polls continuously."""
         reader = Reader(self, name, **settings)
         self.readers.append(reader)
         return reader
 
     def owners(self) -> dict[TopicPartition, list[str]]:
-        """Who reads what, of those that live."""
+        """Return the names of the live members that read each partition."""
         found: dict[TopicPartition, list[str]] = {}
         for reader in self.readers:
             for name in reader.assigned:
@@ -85,7 +87,7 @@ class GroupWorld:
         return found
 
     def is_shared(self, partitions: int = 4) -> bool:
-        """Whether every partition has one reader, all about equally many."""
+        """Return whether every partition has exactly one reader, and the readers have about equal shares."""
         owners = self.owners()
         sizes = [len(each.assigned) for each in self.readers]
         return (
@@ -95,13 +97,13 @@ class GroupWorld:
         )
 
     def is_shared_by_one(self) -> bool:
-        """Whether the first reader has something."""
+        """Return whether the first reader has been assigned any partition."""
         return bool(self.readers[0].assigned)
 
     # -- the coordinator -------------------------------------------------------------------------------------
 
     def replicas(self, group: str = GROUP) -> dict[int, GroupReplica]:
-        """Broker id -> its replica of the group's partition."""
+        """Return each broker's replica of the partition that stores the group, by broker id."""
         found: dict[int, GroupReplica] = {}
         for broker_id, broker in self.cluster.brokers.items():
             topic = broker.metadata.image.topics.get(GROUPS_TOPIC)
@@ -114,26 +116,26 @@ class GroupWorld:
         return found
 
     def coordinator(self, group: str = GROUP) -> int:
-        """The broker that coordinates the group."""
+        """Return the id of the broker that coordinates the group."""
         self.until(lambda: any(each.staged is not None for each in self.replicas(group).values()))
         return next(key for key, each in self.replicas(group).items() if each.staged is not None)
 
     def members(self, group: str = GROUP) -> list[str]:
-        """Ids of the group's members, as its coordinator has them."""
+        """Return the ids of the group's members, according to its coordinator."""
         machine = self.replicas(group)[self.coordinator(group)].machine
         return sorted(machine.groups[group].members) if group in machine.groups else []
 
     def offsets(self, group: str = GROUP) -> dict[int, int]:
-        """Partition -> committed offset, as the coordinator has them."""
+        """Return the group's committed offset for each partition, according to its coordinator."""
         machine = self.replicas(group)[self.coordinator(group)].machine
         return {index: each.offset for (_, index), each in machine.offsets.get(group, {}).items()}
 
 
 class Reader:
-    """A process with a consumer that polls, until it is told otherwise.
+    """A simulated process with a consumer that polls until it is stopped.
 
     Args:
-        commit: after every poll that brought something.
+        commit: Whether to commit after every poll that returned records.
     """
 
     def __init__(self, world: GroupWorld, name: str, *, commit: bool = True, **settings: Any) -> None:
@@ -144,9 +146,9 @@ class Reader:
         self.errors: list[Exception] = []
         self.assigned: set[TopicPartition] = set()
         self.work: Callable[[Reader, list[Record]], Coroutine[Any, Any, None]] | None = None
-        """What is done with what a poll brings, before the commit."""
+        """An optional coroutine function that processes each poll's records before the commit."""
         self.gate = asyncio.Event()
-        """Closed, the user's code stands still."""
+        """Clear this event to make the simulated user code hang."""
         self.gate.set()
         self.consumer: aio.Consumer
         self._commit = commit
@@ -180,21 +182,21 @@ class Reader:
                     self.errors.append(error)
 
     def stop(self) -> None:
-        """Close in good order, after the poll that is under way."""
+        """Close the consumer cleanly after the current poll."""
         self._stopping = True
         self.world.until(self.task.done)
         self.task.result()
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Kill the simulated process, as SIGKILL would."""
         self.world.loop.kill(self.name)
         self.world.readers.remove(self)
 
     @property
     def values(self) -> list[int]:
-        """What was read, in order."""
+        """The values that this member has read, in order."""
         return [int(each.value) for each in self.records]
 
     def called(self, name: str) -> list[TopicPartition]:
-        """The partitions that a callback was called with, all calls together."""
+        """Return the partitions that were passed to the named callback, over all of its calls."""
         return [each for kind, partitions in self.calls if kind == name for each in partitions]

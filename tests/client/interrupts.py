@@ -1,9 +1,9 @@
-"""Raising where a signal handler could: a thread is interrupted at one chosen point of raftlog's code.
+"""Interrupts a thread at a chosen point in raftlog's code, as a signal handler that raises would.
 
-CPython runs signal handlers between two instructions of the main thread, and only where it looks for them: at
-the beginning of a function or when it is resumed, at the end of a loop's turn, and after a call (ceval.c,
-``eval_breaker``). Those points, and no others, are what this module raises at; a ``with lock:`` could not be
-written safely if there were more.
+CPython runs signal handlers between two instructions of the main thread, and only where it checks for them:
+when a function starts or resumes, at the end of a loop iteration, and after a call (ceval.c,
+``eval_breaker``). This module raises at exactly those points. If there were more, not even ``with lock:``
+could be written safely.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ import raftlog
 
 HOME = str(Path(raftlog.__file__).parent)
 Point = tuple[str, str, int, int]
-"""File, function, line, and the instruction: a place in the code."""
+"""A point in the code, as (file, function, line, instruction)."""
 
 _LOOKS = {"RESUME", "JUMP_BACKWARD", "CALL", "CALL_FUNCTION_EX", "CALL_KW", "CALL_INTRINSIC_1"}
 
 
 class Interrupted(BaseException):
-    """What Ctrl-C is: nothing that an ``except Exception`` catches."""
+    """A stand-in for KeyboardInterrupt, which ``except Exception`` does not catch."""
 
 
 class Visits:
-    """The points that were passed, and what happens at them.
+    """Traces the points at which a signal handler could run, and calls a function at each.
 
     Args:
-        act: called at each point with its place and how often it was passed, before this time.
+        act: Called at each point, with the point and the number of earlier visits to it.
     """
 
     def __init__(self, act: Callable[[Point, int], None]) -> None:
@@ -44,9 +44,9 @@ class Visits:
 
     @contextmanager
     def watch(self) -> Iterator[None]:
-        """Look at what this thread runs inside."""
+        """Trace the code that this thread runs inside the ``with`` block."""
         before = sys.gettrace()
-        gc.disable()  # Python only reports what is raised in a finalizer, so there is nothing to test
+        gc.disable()  # Python only logs exceptions from finalizers, so there is nothing to test in them
         sys.settrace(self._enter)
         try:
             yield
@@ -74,11 +74,13 @@ class Visits:
 
 
 _known: dict[int, tuple[CodeType, dict[int, Point]]] = {}
-"""The points of each code that was run, by its id: its hash takes as long as all the rest."""
+"""A cache of each code object's interrupt points. It is keyed by id, because hashing a code object is
+slow.
+"""
 
 
 def points_of(code: CodeType) -> dict[int, Point]:
-    """Offset of an instruction -> its point, where a handler may run just before it; of raftlog's code."""
+    """Return the points in raftlog's code before which a signal handler may run, by instruction offset."""
     if not code.co_filename.startswith(HOME) or code.co_name in ("__del__", "<module>"):
         return {}
     name = Path(code.co_filename).relative_to(HOME).as_posix()
@@ -94,7 +96,7 @@ def points_of(code: CodeType) -> dict[int, Point]:
 
 
 def at(point: Point, visit: int, act: Callable[[], None]) -> Visits:
-    """Do something once, when the point is passed for the given time (from 0)."""
+    """Return a tracer that calls ``act`` once, at the given visit (counted from 0) to the point."""
     done = False
 
     def look(here: Point, passed: int) -> None:
@@ -107,21 +109,21 @@ def at(point: Point, visit: int, act: Callable[[], None]) -> Visits:
 
 
 def interrupt() -> None:
-    """Raise."""
+    """Raise Interrupted."""
     raise Interrupted
 
 
 class Steps:
-    """The same by number: something happens at one of all the steps that a run takes, each of which passes a
-    point.
+    """Triggers an event at a numbered step of a run. A step is one visit to a point where a signal handler
+    could run.
 
     Args:
-        at: number of that step, from 1; -1: of none.
-        event: what happens.
+        at: The number of the step, counted from 1. With -1 the event is never triggered.
+        event: The function to call at that step.
 
     Attributes:
-        count: steps taken.
-        where: function and line of the event.
+        count: The number of steps taken.
+        where: The function and line at which the event was triggered.
     """
 
     def __init__(self, at: int = -1, event: Callable[[], None] = interrupt) -> None:
@@ -146,7 +148,9 @@ class Steps:
 
 
 def steps_of(run: Callable[[], object], about: int) -> Iterator[int]:
-    """Steps at which to interrupt a run: about so many, spread over all of it, or each (INTERRUPTS=all)."""
+    """Yield roughly ``about`` steps at which to interrupt a run, spread over all of it. INTERRUPTS=all yields
+    every step.
+    """
     with Steps() as steps:
         run()
     stride = 1 if os.environ.get("INTERRUPTS") == "all" else max(steps.count // about, 1) | 1

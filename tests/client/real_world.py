@@ -21,7 +21,7 @@ __all__ = ["TOPIC", "RealWorld", "run_python", "wait_until"]
 
 
 class RealWorld:
-    """A fake cluster on a thread of its own, on the loopback interface."""
+    """A fake cluster that runs on its own thread and listens on the loopback interface."""
 
     def __init__(self) -> None:
         self.cluster = FakeCluster(2, uuid.uuid4().hex)
@@ -52,7 +52,7 @@ class RealWorld:
 
 
 def wait_until(condition: Callable[[], bool], seconds: float = PATIENCE_S) -> None:
-    """Block until a condition of another thread holds."""
+    """Block until another thread makes the condition true."""
     event = threading.Event()
     deadline = time.monotonic() + seconds
     while not condition():

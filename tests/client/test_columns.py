@@ -1,4 +1,4 @@
-"""Columnar batches: consuming and producing them gives the same records as one by one."""
+"""Consuming and producing Arrow columns gives the same records as handling them one by one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connecting to clusters by name through Ray, with a fake in its place."""
+"""Tests for connecting to clusters by name, with a fake in place of Ray."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftlog.testing import LocalCluster
 
 
 class FakeLaunch:
-    """One cluster on each Ray; this process is attached to one of these."""
+    """A fake launcher with one raftlog cluster per Ray cluster. This process is attached to one of them."""
 
     def __init__(self) -> None:
         self.address: str | None = "ray-a"
@@ -41,7 +41,7 @@ class FakeLaunch:
 
 @pytest.fixture
 def launch(monkeypatch: pytest.MonkeyPatch) -> FakeLaunch:
-    """In the place of ``raftlog.actors.launch``."""
+    """Replace ``raftlog.actors.launch`` with a fake."""
     fake = FakeLaunch()
     monkeypatch.setattr(raftlog.actors, "launch", fake, raising=False)
     monkeypatch.setattr(connect, "_keepers", {})
@@ -80,7 +80,7 @@ def test_on_another_ray_the_cluster_is_looked_for_again(launch: FakeLaunch) -> N
 
 
 def test_a_cluster_that_is_founded_under_the_same_name_is_found(launch: FakeLaunch) -> None:
-    """A worker of Ray outlives clusters. It would get the Log of the first one for ever."""
+    """A Ray worker outlives clusters, and must not keep getting the cached Log of the first one."""
     log = raftlog.connect()
     del launch.clusters["ray-a"]
     assert raftlog.connect().cluster_id == log.cluster_id

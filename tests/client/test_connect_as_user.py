@@ -40,7 +40,8 @@ def test_a_user_writes_and_reads(cluster: LocalCluster) -> None:
     with raftlog.connect(servers=cluster.servers, user="ann", password=PASSWORD) as log:
         assert log.cluster_id == cluster.log.cluster_id
         assert log.describe_security().me.principal == "User:ann"
-        raftlog.connect(servers=cluster.servers, user="ann", password=PASSWORD).close()  # another one's
+        # closing another Log must not affect this one
+        raftlog.connect(servers=cluster.servers, user="ann", password=PASSWORD).close()
         with log.producer() as producer:
             producer.send("orders", b"12")
         travelled = pickle.loads(pickle.dumps(log))
@@ -92,7 +93,7 @@ def test_arguments_that_do_not_fit(cluster: LocalCluster, monkeypatch: pytest.Mo
 
 
 def test_a_file_without_certificates(cluster: LocalCluster, tmp_path: Path) -> None:
-    """A client that took an empty one would trust whom this machine trusts."""
+    """An empty CA file must be rejected, or the client would fall back to the system's trust store."""
     ca_file = tmp_path / "ca.pem"
     login = {"servers": cluster.servers, "user": "ann", "password": PASSWORD}
     for content in (b"", b"hello\n", "ÄÖ".encode(), b"\x30\x82\x01"):
@@ -105,7 +106,7 @@ def test_a_file_without_certificates(cluster: LocalCluster, tmp_path: Path) -> N
 
 
 def test_a_log_that_nobody_holds_is_not_kept(cluster: LocalCluster) -> None:
-    """A program may log in with another token each time."""
+    """Caching these Logs would leak memory in a program that logs in with a new token each time."""
     log = raftlog.connect(servers=cluster.servers, user="ann", password=PASSWORD)
     assert log.topics()
     reference = weakref.ref(log)
@@ -115,7 +116,7 @@ def test_a_log_that_nobody_holds_is_not_kept(cluster: LocalCluster) -> None:
 
 
 def test_a_token(cluster: LocalCluster, tmp_path: Path) -> None:
-    """A function returns the present one for each connection."""
+    """A token function is called for each connection, to get the current token."""
     key = ec.generate_private_key(ec.SECP256R1())
     keys, ca_file = tmp_path / "keys.json", tmp_path / "ca.pem"
     keys.write_text(f'{{"keys": [{ECAlgorithm.to_jwk(key.public_key())}]}}')
@@ -147,7 +148,9 @@ def test_a_token(cluster: LocalCluster, tmp_path: Path) -> None:
 
 
 def test_a_program_in_the_ray_cluster(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It finds the brokers by the cluster's name, gives up the secret, and checks who the brokers are."""
+    """A program in the Ray cluster that logs in finds the brokers by name, drops the secret, and verifies the
+    brokers' identity.
+    """
     known = msgspec.structs.replace(cluster.bootstrap, transport="streams")
     monkeypatch.setattr(connect, "find", lambda name, timeout, transport: known)
     with raftlog.connect("local", user="ann", password=PASSWORD) as log:
@@ -187,7 +190,7 @@ def test_commands_without_ray(cluster: LocalCluster) -> None:
 
 
 def test_commands_that_need_ray(cluster: LocalCluster) -> None:
-    """They must not touch another cluster, which runs where they are called."""
+    """Commands that need Ray must not act on a different cluster that happens to run locally."""
     command = "from raftlog.cli.main import main; main()"
     for name in ("start", "shutdown", "rebalance"):
         found = run(cluster, command, "--servers", cluster.servers, "--user", "ann", name)

@@ -1,4 +1,4 @@
-"""Programs that end without closing anything say nothing, and what they send at the very end arrives."""
+"""Programs that exit without closing anything print no warnings, and their last records are delivered."""
 
 from __future__ import annotations
 

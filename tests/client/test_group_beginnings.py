@@ -1,4 +1,4 @@
-"""Where a group begins that reads from the latest record on."""
+"""Tests for the starting offsets of a group with ``auto_offset_reset="latest"``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SETTINGS = {"group": "g", "auto_offset_reset": "latest"}
 
 async def write_to_added(log: aio.Log, value: bytes) -> None:
     async with log.producer() as producer:
-        while True:  # until it knows the partition
+        while True:  # retry until the producer knows the new partition
             try:
                 await (await producer.send(OTHER, value, partition=1))
                 return

@@ -1,5 +1,6 @@
-"""The blocking clients on real sockets, and what all clients guarantee about threads, processes and
-imports."""
+"""Tests for the blocking clients on real sockets, and for the guarantees about threads, processes and
+imports.
+"""
 
 from __future__ import annotations
 
@@ -148,7 +149,7 @@ def test_a_lost_answer_is_not_seen_by_the_caller(world: RealWorld) -> None:
 
 def test_a_full_buffer_blocks_the_sender_until_there_is_room(world: RealWorld) -> None:
     log = world.log
-    log.create_topic(TOPIC)  # so that it is known, and the producer waits for nothing but room
+    log.create_topic(TOPIC)  # cache the topic, so that the producer only waits for buffer space
     world.cluster.every_fault = ignore
     settings: dict[str, Any] = {"buffer_bytes": 64 * 1024, "linger_ms": 0, "request_timeout_ms": 500}
     with log.producer(max_block_ms=100, **settings) as producer:
@@ -470,7 +471,7 @@ def test_a_producer_dropped_with_records_in_it_warns(world: RealWorld) -> None:
     with pytest.warns(ResourceWarning, match="not acknowledged"):
         drop()
     world.cluster.every_fault = None
-    world.log.producer()  # an empty one is dropped without a word
+    world.log.producer()  # a producer without records is dropped without a warning
     gc.collect()
 
 
@@ -539,7 +540,7 @@ assert not heavy, heavy
 
 
 def surface(cls: type) -> dict[str, Any]:
-    """Public names of a class, with the parameters of what can be called."""
+    """Return the public names of a class, with the parameters of its methods."""
     found: dict[str, Any] = {}
     for name, member in inspect.getmembers(cls):
         if name.startswith("_"):
@@ -555,7 +556,9 @@ def surface(cls: type) -> dict[str, Any]:
 
 
 ASKING_PROPERTIES = {"kafka_servers"}
-"""Of the blocking face. Nothing awaits a property, so they are methods in the other one."""
+"""Properties of the blocking API that send a request. A property cannot be awaited, so they are methods in
+the asyncio API.
+"""
 
 
 @pytest.mark.parametrize(
@@ -584,8 +587,9 @@ def test_both_modules_offer_the_same(name: str) -> None:
 
 
 def test_waiting_is_awaiting_and_nothing_else_is() -> None:
-    """What blocks in one face is awaited in the other; making handles and looking at properties is
-    neither."""
+    """Methods that block in the blocking API are awaited in the asyncio API. Creating handles and reading
+    properties is never awaited.
+    """
     plain = {
         "producer",
         "consumer",

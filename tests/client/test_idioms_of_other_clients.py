@@ -1,4 +1,6 @@
-"""Idioms of other Kafka clients: accepted where their meaning is clear, otherwise refused with a hint."""
+"""Idioms from other Kafka clients are accepted where their meaning is clear, and otherwise rejected with a
+hint.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +116,7 @@ def test_offsets_in_another_form_are_refused() -> None:
                     for call in (consumer.commit(wrong), log.commit_offsets("h", wrong)):  # type: ignore[arg-type]
                         with pytest.raises(ConfigError, match=r"\(topic, (partition|number)\)"):
                             await call
-                await consumer.commit({FIRST: 7000})  # as in Kafka: nobody asks whether there is a record
+                await consumer.commit({FIRST: 7000})  # as in Kafka, the offset is not validated
                 assert await consumer.committed(FIRST) == 7000
                 with pytest.raises(InvalidTransaction, match=r"begin one with producer\.transaction\(\)"):
                     await producer.send(TOPIC, b"v")

@@ -1,5 +1,7 @@
-"""Who waits again and again for something that does not come takes no memory: for a record of an idle topic,
-for room in a full buffer, for a delivery, for a leader."""
+"""Repeated waits that time out do not leak memory.
+
+The tests wait for a record from an idle topic, for space in a full buffer, for a delivery and for a leader.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +23,13 @@ from tests.client.fake_cluster import SimWorld
 TIMES = 100
 WAIT_S = 0.001
 BYTES_MAX = 60
-"""For each time. A callback that nobody has taken back is larger."""
+"""The allowed memory growth per wait. A leaked callback would take more than this."""
 
 
 async def growth(wait: Callable[[], Awaitable[Any]]) -> float:
-    """Bytes that stay after each wait, in the best of three rounds: other threads allocate, too."""
+    """Return the bytes leaked per wait. The best of three rounds counts, because other threads also
+    allocate.
+    """
 
     async def repeat() -> int:
         for _ in range(TIMES):

@@ -1,4 +1,4 @@
-"""A leader is killed under production clients: no record is lost, duplicated or reordered."""
+"""Killing a leader while real clients are running does not lose, duplicate or reorder records."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from raftlog.testing.local_cluster import LocalCluster
 
 TOPIC = "orders"
 PATIENT = {"max_block_ms": 600_000, "delivery_timeout_ms": 600_000}
-"""A producer that gives up on a busy machine would leave the others at the barrier."""
+"""Long timeouts, because a producer that gave up on a busy machine would leave the others waiting at the
+barrier.
+"""
 
 
 def test_a_leader_killed_while_threads_produce_and_another_consumes() -> None:

@@ -1,4 +1,4 @@
-"""Programs of a user who lacks permissions: they hear at once what is missing, and go on when they get it."""
+"""A user's program is told immediately which permission is missing, and continues once it is granted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ READ, WRITE, DESCRIBE = Operation.READ, Operation.WRITE, Operation.DESCRIBE
 
 
 class AnnsWorld(GroupWorld):
-    """With two topics, and a user."""
+    """A simulated cluster with two topics and a user named Ann."""
 
     def __init__(self) -> None:
         super().__init__(partitions=1)
@@ -30,15 +30,15 @@ class AnnsWorld(GroupWorld):
         self.ann = self.log("ann")
 
     def permit(self, *acls: Acl) -> None:
-        """This and nothing else."""
+        """Replace all ACLs with these."""
         set_acls(self.cluster, *acls)
 
     def do(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a program of Ann's."""
+        """Run a coroutine in Ann's process."""
         return self.run(work, node="ann")
 
     def producer(self, **settings: Any) -> aio.Producer:
-        """A producer of Ann's, which is made in her process."""
+        """Create a producer in Ann's process."""
 
         async def make() -> aio.Producer:
             return self.ann.producer(linger_ms=0, **settings)
@@ -46,7 +46,9 @@ class AnnsWorld(GroupWorld):
         return self.do(make())
 
     def refused(self, work: Coroutine[Any, Any, object]) -> tuple[str, str]:
-        """What is missing, of which the program hears at once."""
+        """Check that the coroutine is denied promptly, and return the missing operation and the resource's
+        name.
+        """
         began = self.loop.time()
         with pytest.raises(PermissionDenied) as found:
             self.do(work)
@@ -85,7 +87,7 @@ def test_a_producer_writes_as_soon_as_it_may(world: AnnsWorld) -> None:
 
 
 def test_a_producer_without_a_known_leader_hears_of_it_too(world: AnnsWorld) -> None:
-    """It asks who leads the topic, and may not know that any more."""
+    """A producer that has to look up the leader gets the error when it may no longer describe the topic."""
     world.permit(acl(WRITE, Resource.TOPIC, TOPIC))
     producer = world.producer()
 
@@ -134,7 +136,7 @@ def test_transactions_go_on_when_they_may(world: AnnsWorld) -> None:
 
 
 async def poll(consumer: aio.Consumer, seconds: float) -> tuple[list[bytes], list[RaftlogError]]:
-    """What a program reads that goes on after errors, and which ones it gets."""
+    """Keep polling despite errors, and return the values read and the errors raised."""
     values: list[bytes] = []
     errors: list[RaftlogError] = []
     end = asyncio.get_running_loop().time() + seconds
@@ -178,7 +180,7 @@ def test_a_consumer_goes_on_with_the_topic_that_is_left(world: AnnsWorld, group:
     world.permit(*read, of_group)
     values, errors = world.do(poll(consumer, 10.0))
     assert values == [b"4"]
-    assert len(errors) <= 1  # of the last fetch before
+    assert len(errors) <= 1  # from the last fetch before the permission was granted
     world.do(consumer.close())
 
 
@@ -193,7 +195,7 @@ def test_a_group_that_the_user_may_not_use(world: AnnsWorld) -> None:
                 return record.value
         raise AssertionError
 
-    assert world.refused(read_one(GROUP)) == ("DESCRIBE", "*")  # nobody has used a group yet
+    assert world.refused(read_one(GROUP)) == ("DESCRIBE", "*")  # no group has been used yet
     world.permit(read, acl(READ, Resource.GROUP, "mine"))
     assert world.do(read_one("mine")) == b"1"
     assert world.refused(read_one(GROUP)) == ("READ", GROUP)
@@ -217,7 +219,7 @@ def test_a_member_goes_on_when_its_user_may_use_the_group_again(world: AnnsWorld
     world.permit(read, of_group)
     values, errors = world.do(poll(consumer, 10.0))
     assert values == [b"2"]
-    assert {type(each) for each in errors} <= {PermissionDenied, StaleMember}  # its session is over
+    assert {type(each) for each in errors} <= {PermissionDenied, StaleMember}  # the session has expired
     world.do(consumer.close())
 
 

@@ -1,4 +1,4 @@
-"""Nothing that a program has of a deleted group or topic moves the positions of the next one."""
+"""State that a program holds from a deleted group or topic never changes the offsets of the recreated one."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PLACE = (OTHER, 0)
 
 
 class OffsetsOfDataset(dict):
-    """What a Log uses of ``raftlog.offsets_of``, without Ray Data."""
+    """Imitates the result of ``raftlog.offsets_of``, as far as a Log uses it, without Ray Data."""
 
     topic_ids: dict[str, bytes]
 
@@ -38,7 +38,7 @@ async def commit(how: str, log: aio.Log, consumer: aio.Consumer) -> None:
 
 
 async def replace(world: TransactionWorld, count: int) -> None:
-    """Another program makes the topic anew, and writes to it."""
+    """Recreate the topic from another process, and write to it."""
 
     async def other() -> None:
         async with world.log("other") as log, log.producer() as producer:
@@ -76,7 +76,7 @@ def test_positions_in_a_deleted_topic_are_none_in_the_next(how: str, after_s: fl
 @pytest.mark.parametrize("how", ["commit", "transaction"])
 @pytest.mark.parametrize("successor", ["runs", "has left"])
 def test_a_member_of_a_deleted_group_commits_nothing_in_the_next(how: str, successor: str) -> None:
-    """It is cut off for so long that the group can be deleted."""
+    """The member is unreachable for long enough that its group can be deleted."""
     with TransactionWorld() as world:
         world.cluster.invariants.expiry.deleted_groups.add("g")
         world.run(world.produce(OTHER, 5))
@@ -127,7 +127,7 @@ def test_offsets_of_a_dataset_are_not_committed_in_the_next_topic() -> None:
 
 
 def test_a_group_is_not_deleted_under_a_transaction_that_has_its_positions() -> None:
-    """Its commit would bring them back."""
+    """Otherwise the transaction's commit would restore the deleted group's offsets."""
     with TransactionWorld() as world:
         world.cluster.invariants.expiry.deleted_groups.add("g")
         world.run(world.produce(OTHER, 3))

@@ -1,4 +1,4 @@
-"""Programs that have used a topic go on with the next one of its name, by themselves."""
+"""Programs automatically continue with a topic that was deleted and recreated under the same name."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def replace(log: aio.Log, partitions: int = PARTITIONS) -> None:
 
 
 async def replace_elsewhere(world: TransactionWorld, partitions: int = PARTITIONS) -> None:
-    """Another program does it."""
+    """Delete and recreate the topic from another process."""
 
     async def work() -> None:
         async with world.log("other") as log:
@@ -30,7 +30,7 @@ async def replace_elsewhere(world: TransactionWorld, partitions: int = PARTITION
 
 
 async def write_all(producer: aio.Producer, value: bytes) -> list[int]:
-    """Write to each partition; return those that have acknowledged it."""
+    """Write to each partition, and return the partitions that acknowledged the write."""
     sent = [await producer.send(TOPIC, value, partition=index) for index in range(PARTITIONS)]
     return [(await each).partition for each in sent]
 
@@ -44,7 +44,7 @@ def test_a_producer_writes_to_the_new_topic(who: str, acks: object) -> None:
             async with world.log() as log, log.producer(acks=acks) as producer:
                 await write_all(producer, b"old")
                 await (replace(log) if who == "the program itself" else replace_elsewhere(world))
-                if acks == 0:  # it may take a moment to hear of the deletion
+                if acks == 0:  # the producer may take a moment to notice the deletion
                     await asyncio.sleep(2.0)
                 assert await write_all(producer, b"new") == [*range(PARTITIONS)]
 
@@ -53,7 +53,9 @@ def test_a_producer_writes_to_the_new_topic(who: str, acks: object) -> None:
 
 
 def test_what_waits_for_a_deleted_topic_goes_to_the_next_one_in_order() -> None:
-    """Its leaders answer nobody when the topic is deleted, so records are under way, and others wait."""
+    """The leaders are unresponsive when the topic is deleted, so some records are in flight and others are
+    queued.
+    """
     with TransactionWorld() as world:
 
         async def work() -> None:
@@ -99,7 +101,8 @@ def test_a_transaction_writes_to_the_new_topic() -> None:
                     await transact(producer, number)
                     assert world.loop.time() - began < 2.0
                     await replace_elsewhere(world)
-                    await asyncio.sleep(number)  # the coordinator forgets which partitions are usual
+                    # let the coordinator forget the previous transaction's partitions
+                    await asyncio.sleep(number)
                 await transact(producer, 4)
                 await producer.close()
 
@@ -108,7 +111,7 @@ def test_a_transaction_writes_to_the_new_topic() -> None:
 
 
 def test_a_transaction_that_has_written_to_a_deleted_topic_fails() -> None:
-    """Otherwise half of it would be committed."""
+    """Otherwise only part of the transaction would be committed."""
     with TransactionWorld() as world:
 
         async def work() -> None:
@@ -132,8 +135,9 @@ def test_a_transaction_that_has_written_to_a_deleted_topic_fails() -> None:
 
 @pytest.mark.parametrize("group", [None, "g"])
 def test_a_consumer_leaves_a_leader_that_has_not_heard_of_the_deletion(group: str | None) -> None:
-    """The leader is cut off from the other brokers, but not from the consumer. It would answer for ever that
-    there is nothing new."""
+    """The leader is partitioned from the other brokers, but not from the consumer. It would keep responding
+    that there are no new records.
+    """
     with TransactionWorld() as world:
 
         async def write(value: bytes) -> None:

@@ -1,5 +1,8 @@
-"""Calls without surprises: numbers have one meaning, arguments of a wrong type are named, topics can be
-created again, a timeout does not end an iteration, and transaction markers are no lag."""
+"""Tests that the API holds no surprises.
+
+Numbers have one meaning, errors name arguments of the wrong type, topics can be recreated, a timeout does not
+end an iteration, and transaction markers do not count as lag.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ def test_a_time_before_1970_is_before_all_records(world: SimWorld, when: int | d
 
 
 def test_times_before_1970_and_far_ones_are_found(world: SimWorld) -> None:
-    """Other clients write them, and who seeks to a time gets all records from there on."""
+    """Other clients write such timestamps, and a seek to a time must return all records from that time on."""
     (partition,) = world.cluster.create(TOPIC)
     times = [-90_000, -60_000, 5_000, 1_700_000_000_000_000]
     for at in times:
@@ -133,7 +136,7 @@ UNSENDABLE: list[Callable[[Any, Any], Any]] = [
     lambda log, consumer: log.describe_transaction("\udc80"),
     lambda log, consumer: log.set_quota({"producer_byte_rate": 1}, client_id="\udc80"),
 ]
-"""What no request can carry."""
+"""Calls whose arguments cannot be encoded in a request."""
 
 
 def test_an_argument_of_a_wrong_kind_is_named() -> None:
@@ -150,12 +153,12 @@ def test_an_argument_of_a_wrong_kind_is_named() -> None:
 
 
 def test_what_no_request_can_carry_is_refused_at_once() -> None:
-    """It would end the connection, or all fetches of a consumer."""
+    """Such a request would close the connection, or break all of a consumer's fetches."""
     with TransactionWorld() as world:
 
         async def work() -> None:
             async with world.log() as log, log.producer(transactional_id="t") as producer:
-                async with producer.transaction():  # the topic of transactions exists now
+                async with producer.transaction():  # this creates the internal transactions topic
                     await producer.send(TOPIC, b"v", partition=0)
                 async with log.consumer(TOPIC, group="g") as consumer:
                     assert len(await consumer.poll(timeout=20)) == 1
@@ -256,7 +259,7 @@ def test_who_commits_after_each_record_of_a_transaction_has_no_lag() -> None:
                     (record,) = await poll_all(consumer, 1)
                     assert record.value == b"v"
                     await consumer.commit()
-                await asyncio.sleep(5)  # a transaction that was begun ahead, and not used, leaves a marker
+                await asyncio.sleep(5)  # a transaction begun in advance but never used leaves a marker
                 assert set((await consumer.lag()).values()) == {0}
                 described = await log.describe_group("g")
                 assert {each.lag for each in described.offsets} == {0}

@@ -1,6 +1,7 @@
-"""``raftlog/client/settings.py`` has the settings of ``raftlog.config``, for editors and type checkers.
+"""Checks that ``raftlog/client/settings.py``, which editors and type checkers use, matches
+``raftlog.config``.
 
-``python -m tests.client.test_typed_settings`` writes it anew.
+Run ``python -m tests.client.test_typed_settings`` to regenerate that file.
 """
 
 from __future__ import annotations
@@ -39,11 +40,11 @@ WIDER = {
     "value_deserializer": "Deserializes[ValueT] | Callable[[bytes], ValueT] | None",
     "serde": "Deserializes[ValueT] | None",
 }
-"""What settings take besides what their models hold."""
+"""The input types of settings that accept more than the type stored in their model."""
 
 
 def type_of(kind: Any) -> str:
-    """A type as it is written in source code."""
+    """Format a type as it is written in source code."""
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is Annotated:
         return type_of(arguments[0])
@@ -61,7 +62,7 @@ def type_of(kind: Any) -> str:
 
 
 def descriptions(model: type[Settings]) -> dict[str, str]:
-    """What the text below each field says."""
+    """Return the docstring of each field of a settings model."""
     (cls,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
     assert isinstance(cls, ast.ClassDef)
     found = {}
@@ -76,7 +77,7 @@ def descriptions(model: type[Settings]) -> dict[str, str]:
 
 
 def source() -> str:
-    """The classes, as they have to be."""
+    """Generate the source code of the settings classes."""
     parts = [BEGIN]
     for name, model in MODELS.items():
         fields, texts = model.model_fields, descriptions(model)
@@ -123,7 +124,7 @@ def test_help_says_what_each_setting_does(log: Any, method: str, setting: str) -
     [("producer", ProducerConfig), ("consumer", ConsumerConfig), ("process", ProcessConfig)],
 )
 def test_the_signature_names_them_for_notebooks(log: Any, method: str, model: type[Settings]) -> None:
-    """IPython completes arguments that a signature names."""
+    """IPython autocompletes the arguments that appear in a signature."""
     found = inspect.signature(getattr(log, method)).parameters
     defaults = {name: field.default for name, field in model.model_fields.items()}
     assert {name: found[name].default for name in defaults if name in found} == defaults
@@ -132,7 +133,7 @@ def test_the_signature_names_them_for_notebooks(log: Any, method: str, model: ty
 
 @pytest.mark.slow
 def test_a_type_checker_knows_them(tmp_path: Path) -> None:
-    """And what it accepted before that is right."""
+    """The type checker rejects invalid settings, and still accepts valid ones."""
     program = tmp_path / "program.py"
     program.write_text(
         "from typing import Any\n"

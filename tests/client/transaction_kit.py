@@ -1,4 +1,4 @@
-"""A simulated cluster of production brokers, with producers in transactions, for the client's tests."""
+"""Helpers that run transactional producers against a simulated cluster of production brokers."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ TIMEOUT_S = 120.0
 
 
 async def transact(producer: aio.Producer, number: int) -> None:
-    """A transaction that writes the number to every partition of the topic."""
+    """Run a transaction that writes the number to every partition of the topic."""
     async with producer.transaction() as txn:
         for partition in range(PARTITIONS):
             await txn.send(TOPIC, b"%d" % number, partition=partition)
 
 
 class TransactionWorld:
-    """Three simulated brokers with a topic of three partitions and one of one.
+    """Three simulated brokers, with one topic of three partitions and another of one partition.
 
     Args:
-        seed: of the simulation; ``options``: of SimCluster.
+        seed: The simulation's random seed. ``options`` are passed to SimCluster.
     """
 
     def __init__(self, seed: int = 1, brokers: int = 3, **options: Any) -> None:
@@ -57,7 +57,7 @@ class TransactionWorld:
         self.cluster.close()
 
     def log(self, node: str = "app") -> aio.Log:
-        """A Log of a simulated process."""
+        """Return a Log in the simulated process ``node``."""
         return aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client(node))
 
     def run(self, work: Coroutine[Any, Any, T], node: str = "app", seconds: float = TIMEOUT_S) -> T:
@@ -65,7 +65,7 @@ class TransactionWorld:
         return self.cluster.run(work, node=node, seconds=seconds)
 
     def read(self, topic: str = TOPIC, isolation: str = "read_committed") -> list[bytes]:
-        """Every value of a topic, partition after partition."""
+        """Return all values of a topic, partition by partition."""
 
         async def work() -> list[bytes]:
             async with self.log("reader") as log, log.consumer(topic, isolation=isolation) as consumer:
@@ -78,12 +78,12 @@ class TransactionWorld:
         return self.run(work(), node="reader")
 
     async def commit_once(self) -> None:
-        """Transaction 0: afterwards all that is made on first use is there."""
+        """Commit transaction 0, so that everything that is created on first use exists."""
         async with self.log() as log, log.producer(transactional_id=TXN) as producer:
             await transact(producer, 0)
 
     async def produce(self, topic: str, count: int) -> None:
-        """Values 0 to count - 1, without a transaction."""
+        """Write the values 0 to ``count - 1`` without a transaction."""
         async with self.log() as log, log.producer() as producer:
             for number in range(count):
                 await producer.send(topic, b"%d" % number, partition=0)
@@ -91,22 +91,22 @@ class TransactionWorld:
     # -- the coordinator -------------------------------------------------------------------------------------
 
     def coordinator(self, name: str = TXN) -> int:
-        """Wait until a broker coordinates that transactional id; returns its id."""
+        """Wait until a broker coordinates the transactional id, and return the broker's id."""
         self.loop.run_until(lambda: self._replica(name) is not None, TIMEOUT_S)
         return self._found(name)[0]
 
     def phase(self, name: str = TXN) -> Phase:
-        """Of its transaction, as its coordinator has it."""
+        """Return the phase of the transactional id's transaction, according to its coordinator."""
         return self._found(name)[1].machine.transactions[name].phase
 
     def until_timeout(self, name: str = TXN) -> float:
-        """Seconds until its open transaction times out."""
+        """Return the seconds until the transactional id's open transaction times out."""
         replica = self._found(name)[1]
         known = replica.machine.transactions[name]
         return (known.start_ms + known.timeout_ms - replica.leader_time_ms()) / 1000
 
     def until_scan(self, name: str = TXN) -> float:
-        """Seconds until its coordinator looks for transactions that have timed out."""
+        """Return the seconds until the coordinator next scans for timed-out transactions."""
         return self._found(name)[1].timers["scan"].when() - self.loop.time()
 
     def _found(self, name: str) -> tuple[int, TransactionReplica]:
@@ -126,7 +126,7 @@ class TransactionWorld:
 
 
 def spy_on_calls(world: TransactionWorld, patch: pytest.MonkeyPatch) -> list[Any]:
-    """Everything that clients ask leaders, in order."""
+    """Return a list that records, in order, every request that clients send to leaders."""
     asked: list[Any] = []
     original = ClusterClient.call_leader
 

@@ -1,4 +1,4 @@
-"""The blocking methods with which ``raftlog.Log`` administers a cluster are up to date."""
+"""Checks that the generated blocking admin methods of ``raftlog.Log`` are up to date."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Brokers with thousands of partitions take a while to describe them."""
+"""The status timeout grows with the number of partitions, because describing thousands takes a broker a
+while.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""All groups at once, from the partitions' descriptions."""
+"""Tests for describing all groups at once, based on the partitions' descriptions."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def describe_all(log: Log, nothing_left: dict[Span, bool]) -> list[GroupDescript
 
 
 def test_where_nothing_is_committed_everything_counts() -> None:
-    """Consumers do not commit by themselves, and the next one begins at the first record."""
+    """Consumers do not commit by default, and the next consumer starts at the first record."""
     with LocalCluster() as cluster:
         log = cluster.log
         log.create_topic("orders", partitions=3)

@@ -1,4 +1,4 @@
-"""The health of a cluster: judged from descriptions, and of a real cluster."""
+"""Tests for the cluster health check, both on hand-made descriptions and on a real cluster."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ def partition(index: int = 0, leader: int | None = 0, lagging: tuple[int, ...] =
 
 
 def cluster(metadata: PartitionDescription | None = None, **brokers: dict[str, Any]) -> ClusterDescription:
-    """Three brokers that are well, but for ``b1={…}``."""
+    """Describe a cluster of three healthy brokers. An argument such as ``b1={…}`` overrides fields of one
+    broker.
+    """
     rows = [
         msgspec.structs.replace(
             BrokerDescription(each, f"node{each}", "h:1", "alive", 1, 1, 1, {}, free_bytes=10**12),
@@ -60,7 +62,7 @@ def kinds(health: Health) -> list[str]:
 def test_all_is_well() -> None:
     health = judge(cluster(), [topic()], [group(10)])
     assert (health.state, str(health)) == ("well", "all is well")
-    old = msgspec.structs.replace(cluster(), metadata=None)  # brokers that do not say
+    old = msgspec.structs.replace(cluster(), metadata=None)  # older brokers do not report it
     assert judge(old, []).state == "well"
 
 
@@ -137,7 +139,7 @@ def test_an_election_is_waited_for() -> None:
 
 
 def powerless(topic_name: str, *faulty: int, **config: Any) -> TopicDescription:
-    """A partition without a leader; these brokers' replicas of it lost power."""
+    """Describe a topic with one leaderless partition, whose replicas on the ``faulty`` brokers lost power."""
     stuck = msgspec.structs.replace(partition(leader=None), faults=dict.fromkeys(faulty, AMNESIAC))
     return TopicDescription(topic_name, "t", {"flush": "interval"} | config, [stuck])
 
@@ -179,7 +181,7 @@ def test_a_full_disk_says_what_is_free() -> None:
 
 
 def test_internal_topics_hold_up_no_drain() -> None:
-    """They follow the users' topics, with fewer replicas if need be."""
+    """Internal topics move together with the users' topics, with fewer replicas if necessary."""
     groups = msgspec.structs.replace(topic(), name="__groups")
     draining = {"state": "draining"}
     described = msgspec.structs.replace(cluster(b1=draining, b2=draining), internal=[groups])
@@ -239,7 +241,7 @@ def test_a_real_cluster(real: LocalCluster) -> None:
         real.kill_broker(broker)
     try:
 
-        def fails() -> None:  # the leader of each group finds out by itself that it is alone
+        def fails() -> None:  # retried, because each leader needs time to notice that it has no quorum
             health = raftlog.health(real.log)
             assert health.state == "failing"
             assert {"metadata", "unwritable"} <= {*kinds(health)}
@@ -288,7 +290,7 @@ def test_what_a_loss_of_all_disks_would_cost() -> None:
     assert of_all(unsaved_s=20).state == "well"
     assert (
         judge(cluster(b0={"unsaved_s": 900}, b1={"unsaved_s": 9}), []).state == "well"
-    )  # 0 has not heard yet
+    )  # broker 0 has not heard of the newest archive snapshot yet
     late = of_all(unsaved_s=70)
     assert (late.state, kinds(late)) == ("attention", ["archive"])
     assert str(late).startswith("the archive lacks the records acknowledged in the last 1.2m, and another ")

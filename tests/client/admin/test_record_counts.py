@@ -1,4 +1,4 @@
-"""Descriptions count records, not offsets: transaction markers take offsets, too."""
+"""Descriptions count records rather than offsets, because transaction markers also take offsets."""
 
 from __future__ import annotations
 
@@ -60,7 +60,9 @@ def test_markers_among_deleted_records_are_not_counted_in_the_end() -> None:
 
 
 def test_what_the_first_release_wrote_is_counted_by_offsets(tmp_path: Path) -> None:
-    """It did not note markers; no count is below what is there."""
+    """The first release did not count transaction markers, so its counts may be too high, but never too
+    low.
+    """
     manifest = unpack("stopped", tmp_path)
     with LocalCluster(manifest["brokers"], data_dir=tmp_path) as cluster:
         log = cluster.log

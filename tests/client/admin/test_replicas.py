@@ -1,4 +1,4 @@
-"""Why a follower lags: each cause is brought about in a simulated cluster, and has to be named."""
+"""Each reason for a follower's lag is provoked in a simulated cluster, and must appear in its description."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def world():
 
 
 def follower_of(world):
-    """One that leads nothing."""
+    """Return a broker that leads no partition."""
     return min(world.cluster.brokers.keys() - {world.leader(), world.metadata_leader()})
 
 
@@ -152,7 +152,7 @@ def test_health_notices_a_controller_that_has_stopped_asking(world):
 
 
 def not_ready(world):
-    """The brokers whose machines would fail a readiness probe; "new" is a machine without a broker."""
+    """Return the brokers whose machines would fail a readiness probe. "new" is a machine without a broker."""
     seen = survey(world)
     names = {**{each: broker_name(each) for each in range(3)}, "new": "elsewhere"}
     return {each for each, name in names.items() if why_not_ready(*seen, lambda at, name=name: name in at)}

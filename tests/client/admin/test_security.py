@@ -1,4 +1,4 @@
-"""Users, ACLs and quotas are changed with either interface."""
+"""Tests for changing users, ACLs and quotas through the blocking and the asyncio API."""
 
 from __future__ import annotations
 
@@ -73,14 +73,14 @@ def test_a_wrong_password_is_not_repeated(cluster: LocalCluster) -> None:
 
 @pytest.mark.parametrize("killed_after_ms", [0, 1, 2, 3, 5, 8])
 def test_a_leader_dies_while_a_user_is_added(killed_after_ms: int) -> None:
-    """Whether or not the first attempt was carried out, the caller hears that the user is there."""
+    """The caller sees success, whether or not the first attempt created the user."""
     with World(seed=killed_after_ms) as world:
         leader = world.metadata_leader()
         client = world.cluster.client("operator")
         admin = SecurityAdmin(client)
 
         async def change() -> None:
-            await admin.describe_security(TIMEOUT_S)  # it knows the leader now
+            await admin.describe_security(TIMEOUT_S)  # this makes the client find the leader
             asyncio.get_running_loop().call_later(killed_after_ms / 1000, world.cluster.kill_broker, leader)
             await admin.add_user("ann", "secret", TIMEOUT_S)
             assert (await admin.describe_security(TIMEOUT_S)).users == ["ann"]

@@ -1,4 +1,4 @@
-"""Descriptions are tables in IPython and notebooks."""
+"""Descriptions are displayed as tables in IPython and notebooks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Whole(Description, frozen=True):
 
 
 class Printer(list):
-    """The part of IPython's that is used."""
+    """A minimal stand-in for IPython's pretty printer."""
 
     text = list.append
 

@@ -1,4 +1,4 @@
-"""Topics are changed while they are in use, with either interface."""
+"""Tests for changing topics while they are in use, through the blocking and the asyncio API."""
 
 from __future__ import annotations
 

@@ -14,7 +14,9 @@ from tests.client.transaction_kit import OTHER, TXN, TransactionWorld
 def test_what_is_ending_under_the_last_epoch_of_a_producer_id_does_not_hang(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The id has another producer id already; an operator must not abort what was committed."""
+    """The transactional id already has a new producer id, but an operator must not abort its committed
+    transaction.
+    """
     with TransactionWorld() as world:
         monkeypatch.setattr("raftlog.broker.coordinators.transaction_coordinator.EPOCH_MAX", 0)
 
@@ -39,7 +41,7 @@ def test_what_is_ending_under_the_last_epoch_of_a_producer_id_does_not_hang(
 
 
 def test_what_hangs_is_seen_and_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A producer that writes without enlisting, so that no coordinator knows where a marker is due."""
+    """The producer writes without enlisting the partition, so no coordinator knows that it needs a marker."""
 
     def begin_window(self: TransactionManager, view: PartitionView) -> tuple[Identity, int]:
         return self._identity, 0
@@ -56,7 +58,7 @@ def test_what_hangs_is_seen_and_aborted(monkeypatch: pytest.MonkeyPatch) -> None
                         await (await txn.send(OTHER, b"stray", partition=0))
                         await txn.abort()
                 (found,) = await log.open_transactions(OTHER)
-                await log.abort_transaction(TXN)  # its producer may yet enlist that
+                await log.abort_transaction(TXN)  # the producer could otherwise still enlist the partition
                 await log.abort_hanging_transaction(OTHER, 0, found.producer_id, found.epoch)
                 assert await log.open_transactions(OTHER) == []
 

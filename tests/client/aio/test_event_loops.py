@@ -1,4 +1,4 @@
-"""One ``raftlog.aio.Log`` on several event loops, as in scripts, notebooks and tests."""
+"""Tests for using one ``raftlog.aio.Log`` on several event loops, as scripts, notebooks and tests do."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 async def there_and_back(log: aio.Log, value: bytes) -> None:
-    """Send a record, and find it."""
+    """Send a record, and read it back."""
     async with log.producer() as producer, log.consumer(TOPIC) as consumer:
         await consumer.seek_to_end()
         start = await consumer.position((TOPIC, 0))

@@ -1,5 +1,6 @@
-"""Producers of ``raftlog.aio`` that are never closed: their records are delivered, or a warning says that
-they are not."""
+"""If an asyncio producer is never closed, either its records are delivered or a warning says that they were
+not.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ def world() -> Iterator[RealWorld]:
 
 
 async def report(log: aio.Log, value: bytes, **settings: object) -> None:
-    """Makes a producer, sends and returns."""
+    """Create a producer, send a record, and return without closing the producer."""
     await log.producer(**settings).send(TOPIC, value)
 
 
@@ -61,7 +62,7 @@ def test_what_was_sent_when_the_loop_ends_is_delivered(
         asyncio.run(report(log, b"dropped", **settings))
     asyncio.run(hold(b"held"))
     asyncio.run(leave_a_task())
-    if settings.get("acks") == 0:  # nobody waits until a broker has read them
+    if settings.get("acks") == 0:  # with acks=0, the broker may not have read the records yet
         wait_until(lambda: len(partition.values()) == 3)
     assert sorted(partition.values()) == [b"dropped", b"held", b"in a task"]
     assert "not" not in caplog.text

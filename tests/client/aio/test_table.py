@@ -1,4 +1,4 @@
-"""``log.table`` in virtual time: it shows the newest values, whatever happens to the topic."""
+"""Tests in virtual time that ``log.table`` shows the newest values, whatever happens to the topic."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_a_topic_that_is_created_again_has_none_of_the_old_rows() -> None:
 
 @pytest.mark.parametrize("first", ["catch_up", "lag"])
 def test_a_table_catches_up_with_the_topic_that_has_its_name_now(first: str) -> None:
-    """It hears of the deletion while it asks where the topic ends."""
+    """The table learns of the topic's deletion while it is looking up the end offsets."""
 
     async def replace() -> None:
         async with world.log("other") as log, log.producer() as producer:
@@ -227,7 +227,9 @@ def test_what_cannot_be_looked_up_or_waited_for_says_so(world: SimWorld) -> None
 
 
 def test_a_key_that_is_compacted_while_the_table_loads_is_in_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its record was removed for one beyond the end, and the table was shown with neither."""
+    """Regression test: compaction replaced the key's record with one beyond the known end, and the table had
+    neither.
+    """
     host = Host(topic={"cleanup_policy": "compact", "min_cleanable_dirty_ratio": 0.0})
     monkeypatch.setattr(table_follower, "_CONFIG", ConsumerConfig(prefetch_bytes=64 << 10))
     end_offsets = Assignment.end_offsets

@@ -1,4 +1,6 @@
-"""Metadata, leaders and connections of a client: what it caches, and how it learns of changes."""
+"""Tests for the cluster client's metadata, leaders and connections: what it caches, and how it learns of
+changes.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +80,7 @@ def test_a_denial_counts_from_the_leader_itself() -> None:
 
 
 def test_a_term_in_which_nobody_leads_hides_no_leader() -> None:
-    """A candidate may tell of its term, and die before it has stored it (seed 3104516)."""
+    """A candidate may report its term, and die before persisting it (simulator seed 3104516)."""
     partition = view(0, 3)
     partition.deny(0, 9)
     assert not partition.learn(0, 3), "it has said that it leads in term 3 no more"
@@ -178,7 +180,7 @@ def test_a_broker_that_has_not_heard_of_a_new_topic_does_not_hide_it(world: SimW
 
 
 def test_a_topic_that_is_known_is_described_whatever_an_old_broker_says(world: SimWorld) -> None:
-    """One that had just been killed and started again was asked, and said that there was no such topic."""
+    """Regression test: a broker that had just restarted reported that an existing topic did not exist."""
     world.cluster.create(TOPIC)
 
     async def work() -> None:
@@ -194,8 +196,9 @@ def test_a_topic_that_is_known_is_described_whatever_an_old_broker_says(world: S
 
 
 def test_without_a_metadata_leader_nobody_can_say_that_there_is_no_topic(world: SimWorld) -> None:
-    """Found by seed 70055: after a power cut all brokers had older metadata for a moment, in which a consumer
-    was told that its topic did not exist."""
+    """Regression test (simulator seed 70055): after a power failure, all brokers briefly had stale metadata,
+    and a consumer was told that its topic did not exist.
+    """
     cluster = world.cluster
     cluster.metadata_leader = None
     cluster.version = 0
@@ -212,8 +215,7 @@ def test_without_a_metadata_leader_nobody_can_say_that_there_is_no_topic(world: 
 
 
 def test_a_broker_that_cannot_help_is_not_the_only_one_asked(world: SimWorld) -> None:
-    """It may be cut off from the others, and yet be the only one we are connected to (found by the simulator:
-    seed 10105)."""
+    """The only connected broker may be partitioned from the others (simulator seed 10105)."""
     asked: list[int] = []
 
     def refuse(broker_id: int) -> RaftlogError | None:
@@ -224,7 +226,7 @@ def test_a_broker_that_cannot_help_is_not_the_only_one_asked(world: SimWorld) ->
 
     async def work(client: ClusterClient) -> int:
         await client.metadata([], timeout=5)  # now all addresses are known
-        await asyncio.sleep(1.0)  # and every dial has ended
+        await asyncio.sleep(1.0)  # and all connection attempts have finished
         for spare in client.connections.open_ones()[1:]:
             spare.close()
         await asyncio.sleep(0.1)
@@ -280,7 +282,9 @@ def test_many_partitions_look_for_their_leaders_together(world: SimWorld) -> Non
 def test_producers_hear_of_new_leaders_in_the_order_in_which_they_were_made(
     world: SimWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In the order of their addresses they would send in another order in each run."""
+    """If they were notified in order of memory address, producers would send in a different order in each
+    run.
+    """
     told: list[Sender] = []
     monkeypatch.setattr(Sender, "_leaders_changed", lambda sender, _views: told.append(sender))
     world.cluster.create(TOPIC)
@@ -350,7 +354,7 @@ def test_metadata_are_asked_for_again_when_nobody_has_answered(world: SimWorld) 
         await client.topic(TOPIC, timeout=5)
         for broker in world.cluster.brokers.values():
             broker.silent = True
-        await asyncio.sleep(25)  # in which they grew old, and whoever was asked said nothing
+        await asyncio.sleep(25)  # the metadata ages, and its refreshes get no response
         for broker in world.cluster.brokers.values():
             broker.silent = False
         before = world.cluster.count(MetadataRequest)

@@ -1,4 +1,4 @@
-"""What the I/O thread leaves to the threads of its users."""
+"""Tests that the I/O thread leaves no asyncio cleanup to run on users' threads."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from raftlog.errors import UnknownTopic
 
 
 def test_no_callback_of_asyncio_runs_on_a_users_thread() -> None:
-    """Python drops what is raised in callbacks of weak references. If Ctrl-C comes at such a moment, the
-    program goes on: three of seventy were lost while a program sent one transaction after another."""
+    """Python swallows exceptions raised in weakref callbacks, so a Ctrl-C at such a moment is lost.
+
+    Three of seventy were lost while a program sent one transaction after another.
+    """
     io = io_thread()
     ran: list[str] = []
 

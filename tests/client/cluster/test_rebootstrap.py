@@ -34,7 +34,9 @@ def test_when_no_address_answers_new_ones_are_asked_for(world: SimWorld) -> None
 def test_when_all_hosts_are_gone_and_nobody_says_so_leaders_are_sought_at_new_addresses(
     world: SimWorld,
 ) -> None:
-    """Nothing refuses a connection to a host that is not there any more, and asking Ray takes its time."""
+    """Connections to a vanished host time out instead of being refused, and the lookup through Ray is
+    slow.
+    """
     world.cluster.create(TOPIC)
 
     async def refresh() -> Bootstrap:
@@ -61,7 +63,7 @@ def test_when_all_hosts_are_gone_and_nobody_says_so_leaders_are_sought_at_new_ad
 
 
 def test_hosts_that_are_silent_take_no_longer_than_the_caller_has(world: SimWorld) -> None:
-    """And the search for others goes on: who asks later finds them."""
+    """The search for other hosts continues in the background, so a later call finds them."""
     silent = world.cluster.bootstrap
     for broker_id, broker in world.cluster.brokers.items():
         world.network.power_cut(f"broker-{broker_id}")

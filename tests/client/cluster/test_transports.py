@@ -1,5 +1,7 @@
-"""A client connected through calls to Ray actors, which fail before or after they were carried out: no
-record is lost, duplicated or reordered."""
+"""Tests for a client that connects through Ray actor calls, which may fail before or after taking effect.
+
+No record may be lost, duplicated or reordered.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +23,11 @@ from tests.client.fake_cluster import TOPIC, SimWorld, lose_answer, move_to, num
 
 
 class FailingCalls:
-    """A Network inside calls to the fake brokers.
+    """A Network that tunnels through unreliable calls to the fake brokers.
 
     Args:
-        world: whose brokers.
-        failures: how many of a hundred calls fail.
+        world: The simulation that holds the brokers.
+        failures: The percentage of calls that fail.
     """
 
     def __init__(self, world: SimWorld, failures: int) -> None:

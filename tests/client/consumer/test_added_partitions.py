@@ -42,7 +42,7 @@ def test_an_iteration_that_waits_gets_them(world: SimWorld) -> None:
 
 
 def test_reading_to_the_end_includes_them_at_once(world: SimWorld) -> None:
-    """This client does not know of them yet: somebody else has added them a moment ago."""
+    """Another client has just added the partitions, so this client's metadata does not include them yet."""
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 10)
 

@@ -1,5 +1,6 @@
-"""``auto_commit`` commits what a program has processed. Nothing is left out, whenever it fails, and little
-comes twice."""
+"""``auto_commit`` commits what a program has processed. After any failure, no record is skipped and few are
+repeated.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ COMMITS: dict[str, Any] = {"group": GROUP, "auto_commit": True, "max_poll_record
 
 @pytest.fixture
 def world() -> Iterator[GroupWorld]:
-    """One partition with a hundred records."""
+    """Provide a cluster with one partition that holds a hundred records."""
     with GroupWorld(partitions=1) as world:
         world.produce(0, 100)
         yield world
@@ -127,7 +128,7 @@ def test_partitions_that_move_while_both_read_bring_nothing_twice() -> None:
 
 
 def test_cancelled_polls_are_not_committed(world: GroupWorld) -> None:
-    """As Ctrl-C does, at any point."""
+    """The polls are cancelled at arbitrary points, as Ctrl-C would do."""
 
     async def work(consumer: aio.Consumer) -> int:
         seen = -1

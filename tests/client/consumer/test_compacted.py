@@ -1,4 +1,6 @@
-"""Consumers of a compacted partition: batches with gaps, without records, and none where there were some."""
+"""Tests for consuming a compacted partition, which has batches with gaps, empty batches and missing
+batches.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ GONE = [
     [3, 4, 9, 10, 19, 21, 38],
     range(40),
 ]
-"""Which of 40 records in batches of 10 are gone."""
+"""The offsets that compaction has removed in each case, out of 40 records in batches of 10."""
 
 
 def compacted(world: SimWorld, gone: Any) -> FakePartition:
@@ -72,7 +74,7 @@ def test_reading_begins_at_the_next_record_that_is_left(world: SimWorld, gone: A
 
 @pytest.mark.parametrize("gone", GONE)
 def test_records_are_handed_out_once_however_they_are_taken(world: SimWorld, gone: Any) -> None:
-    """Polls of any size, iterations and polls for columns take turns."""
+    """The test alternates between polls of various sizes, iteration and Arrow polls."""
     compacted(world, gone)
 
     async def work(consumer: aio.Consumer) -> None:
@@ -131,7 +133,9 @@ def test_a_time_leads_to_the_next_record_that_is_left(world: SimWorld) -> None:
 
 
 def test_the_term_of_a_removed_record_is_not_known(world: SimWorld) -> None:
-    """With the term of an earlier record, the leader would say that the log was truncated."""
+    """If the consumer sent the term of an earlier record, the leader would report that the log was
+    truncated.
+    """
     (partition,) = world.cluster.create(TOPIC)
     for start in range(0, 40, 10):
         fill(partition, start, start + 10)
@@ -141,7 +145,7 @@ def test_the_term_of_a_removed_record_is_not_known(world: SimWorld) -> None:
     async def work(consumer: aio.Consumer) -> dict[int, int]:
         terms = {}
         async for _ in consumer.records(until="end"):
-            position = await consumer.position(PLACE)  # this looks at the next batch, if all of one was read
+            position = await consumer.position(PLACE)  # may decode the next batch
             (each,) = consumer._core.assignment.partitions.values()
             terms[position] = each.position_term
         return terms

@@ -1,4 +1,4 @@
-"""A consumer: offsets, seeking, resets, faults, and the order of its records."""
+"""Tests for the consumer: offsets, seeking, resets, faults and record order."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_an_answer_from_before_a_seek_is_dropped(world: SimWorld) -> None:
     async def work(consumer: aio.Consumer) -> None:
         await poll_all(consumer, 10)
         await asyncio.sleep(1)
-        fill(partition, 10, 20)  # the answer to the long poll at 10 is on its way
+        fill(partition, 10, 20)  # the response to the long poll at offset 10 is in flight
         await consumer.seek((TOPIC, 0), 3)
         assert values(await poll_all(consumer, 17)) == numbered(3, 20)
 
@@ -140,7 +140,7 @@ def test_an_answer_from_before_a_seek_is_dropped(world: SimWorld) -> None:
 )
 def test_seek_to_time(world: SimWorld, when: int, offset: int) -> None:
     (partition,) = world.cluster.create(TOPIC)
-    fill(partition, 0, 100)  # batches of ten, all of a batch at the time of its first: 0, 1000, 2000 …
+    fill(partition, 0, 100)  # batches of ten records, with the timestamps 0, 1000, 2000 …
 
     async def work(consumer: aio.Consumer) -> None:
         await consumer.seek_to_time(when)
@@ -245,7 +245,7 @@ def test_out_of_range_goes_where_the_settings_say(
 
 
 def test_who_has_read_nothing_yet_begins_with_what_is_left(world: SimWorld) -> None:
-    """So a group begins in partitions that were added, whatever the settings say of others."""
+    """A group starts this way in newly added partitions, regardless of ``auto_offset_reset``."""
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 50)
     partition.state.log_start = 20
@@ -445,7 +445,7 @@ def test_damage_is_told_after_what_comes_before_it_and_for_as_long_as_it_is_ther
     fill(partition, 0, 30)
     good = partition.frames[1]
     partition.frames[1] = good[:where] + bytes([good[where] ^ 0x40]) + good[where + 1 :]
-    if where == 5:  # a length that does not add up would stop the fake itself: damage the crc
+    if where == 5:  # corrupt only the CRC: an invalid length would break the fake broker itself
         assert partition.frames[1][:4] == good[:4]
 
     async def work(consumer: aio.Consumer) -> None:
@@ -568,7 +568,7 @@ def test_lag_counts_from_the_position(world: SimWorld) -> None:
         assert await consumer.lag() == {(TOPIC, 0): 25}
         fill(partition, 40, 45)
         assert await consumer.lag() == {(TOPIC, 0): 30}
-        partition.state.log_start = 40  # the others were deleted, and cannot be read any more
+        partition.state.log_start = 40  # the earlier records were deleted
         assert await consumer.lag() == {(TOPIC, 0): 5}
 
     consume(world, work)

@@ -1,5 +1,7 @@
-"""A consumer's fetch sessions: quiet partitions cost nothing, and no record is passed over or comes twice.
-Brokers of the first release know no sessions, and serve the same consumer."""
+"""Tests for fetch sessions: idle partitions cost nothing, and no record is skipped or repeated.
+
+The same consumer also works with brokers of the first release, which do not support sessions.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ PARTITIONS = 30
 
 @pytest.fixture(params=[True, False], ids=["sessions", "a broker without sessions"])
 def either(request: pytest.FixtureRequest) -> Iterator[SimWorld]:
-    """A world whose brokers know sessions, or do not."""
+    """Provide a fake cluster whose brokers either support fetch sessions or do not."""
     world = SimWorld()
     world.cluster.has_sessions = request.param
     yield world
@@ -28,7 +30,7 @@ def either(request: pytest.FixtureRequest) -> Iterator[SimWorld]:
 
 
 def fetches(world: SimWorld) -> list[FetchRequest]:
-    """All fetch requests so far."""
+    """Return all fetch requests received so far."""
     return [each for _, each in world.cluster.requests if isinstance(each, FetchRequest)]
 
 

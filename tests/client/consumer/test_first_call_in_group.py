@@ -1,4 +1,4 @@
-"""A group consumer whose first call is not ``poll``: it joins its group first."""
+"""A group consumer whose first call is not ``poll`` joins its group before handling that call."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FIRST, SECOND = TopicPartition(TOPIC, 0), TopicPartition(TOPIC, 1)
 
 
 async def drained(consumer: aio.Consumer) -> list[int]:
-    """Everything that comes."""
+    """Poll until no more records arrive, and return what was read."""
     found: list[int] = []
     while records := await consumer.poll(timeout=3):
         found += [int(record.value) for record in records]

@@ -34,7 +34,7 @@ def numbers(records: list[Record]) -> list[int]:
 
 
 def shared(*readers: Reader) -> list[int]:
-    """Everything that these have read."""
+    """Return all values that these members have read."""
     return sorted(value for reader in readers for value in reader.values)
 
 
@@ -543,7 +543,9 @@ def test_a_group_that_is_full_refuses_in_poll(monkeypatch: pytest.MonkeyPatch) -
 def test_an_answer_to_who_falls_out_while_it_is_taken_in_is_of_no_concern(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A commit learns that the member is out while the new assignment's topics are looked up."""
+    """A commit discovers that the member was fenced while the topics of its new assignment are being looked
+    up.
+    """
     with GroupWorld(2) as world:
         reader = world.reader("a")
         world.until(world.is_shared_by_one)

@@ -1,4 +1,6 @@
-"""Groups while members and brokers fail at random: no record is lost, and the assignment becomes stable."""
+"""While group members and brokers fail at random, no record is lost and the assignment eventually
+stabilises.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ SETTINGS = {"session_timeout_ms": 6_000, "rebalance_timeout_ms": 4_000, "max_pol
 
 
 class Chaos:
-    """One run."""
+    """One run of a consumer group with random failures."""
 
     def __init__(self, world: GroupWorld, seed: int, *, auto: bool) -> None:
         self.world = world
@@ -65,7 +67,7 @@ class Chaos:
         world.loop.run_for(dice.uniform(0.0, 3.0))
 
     def settle(self) -> None:
-        """Everybody is well again, and there is somebody."""
+        """Heal all faults, and make sure that at least one member is running."""
         self.join()
         for reader in self.world.readers:
             reader.gate.set()

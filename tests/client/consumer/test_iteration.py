@@ -1,4 +1,4 @@
-"""Iterating over a consumer: where it ends, and that two tasks cannot do it at once."""
+"""Tests for iterating over a consumer: where iteration ends, and that two tasks cannot iterate at once."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from tests.client.fake_cluster import SimWorld
 
 
 def test_nothing_is_handed_out_after_close(world: SimWorld) -> None:
-    """Though more is decoded: in a group the partitions are others' by then."""
+    """Even decoded records are withheld after ``close``, because in a group other members own the partitions
+    by then.
+    """
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 10)
 

@@ -1,4 +1,4 @@
-"""A batch whose record count is wrong: the consumer names it, and can go on after it."""
+"""The consumer reports a batch whose record count is wrong, and can continue after it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.client.fake_partition import FakePartition
 
 
 def announce_fewer(partition: FakePartition, count: int) -> None:
-    """Append a batch of ``count`` records whose header says one fewer."""
+    """Append a batch of ``count`` records whose header declares one record fewer."""
     batch = bytearray(encode_batch([b"%d" % number for number in range(count)], None, 0))
     said, delta = (count - 1).to_bytes(4, "big"), (count - 2).to_bytes(4, "big")
     batch[23:27], batch[57:61] = delta, said
@@ -29,7 +29,7 @@ def announce_fewer(partition: FakePartition, count: int) -> None:
 
 @pytest.fixture
 def world_with_one(world: SimWorld) -> SimWorld:
-    """Offsets 10 to 15 cannot be read."""
+    """Provide a partition in which offsets 10 to 15 are in a malformed batch."""
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 10)
     announce_fewer(partition, 7)

@@ -1,4 +1,4 @@
-"""Lookups of the offsets of many partitions."""
+"""Tests for looking up the offsets of many partitions at once."""
 
 from __future__ import annotations
 

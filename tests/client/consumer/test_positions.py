@@ -17,7 +17,9 @@ from tests.client.transaction_kit import OTHER
 
 
 def test_at_most_once_nothing_comes_twice_if_another_task_closes_the_consumer() -> None:
-    """The records of a batch are given up and committed at once, and the iteration went on with them."""
+    """Regression test: closing committed the current position, but the iterator kept returning the rest of
+    the batch.
+    """
     with GroupWorld(partitions=1) as world:
         world.produce(0, 200)
         settings: dict[str, Any] = {"group": GROUP, "semantics": "at-most-once"}
@@ -102,7 +104,7 @@ def test_a_commit_in_a_signal_handler_leaves_the_records_of_the_poll_to_the_next
 def test_a_jump_while_a_request_is_made_is_not_answered_from_the_beginning(
     monkeypatch: pytest.MonkeyPatch, to: str
 ) -> None:
-    """Of a blocking consumer, whose jumps and requests are made on two threads."""
+    """This race affects the blocking consumer, which seeks on one thread and fetches on another."""
     with GroupWorld(partitions=1) as world:
         world.produce(0, 10)
 
@@ -133,7 +135,9 @@ def test_a_jump_while_a_request_is_made_is_not_answered_from_the_beginning(
 @pytest.mark.parametrize("semantics", ["at-least-once", "exactly-once"])
 @pytest.mark.parametrize("dies", [False, True])
 def test_a_group_that_begins_at_the_end_passes_nothing_over(semantics: str, dies: bool) -> None:
-    """It had committed nothing when its first batch was to be done again, and began at the end once more."""
+    """Regression test: the group had committed nothing when its first batch was retried, so it skipped to the
+    end again.
+    """
     with ProcessWorld() as world:
         world.fill(10)
         failed: list[bool] = []
@@ -179,7 +183,9 @@ def test_where_a_group_begins_is_not_committed_over_what_its_user_has(delay: flo
 
 
 def test_a_group_that_begins_at_the_end_reads_new_partitions_from_their_beginning() -> None:
-    """It found them a moment after they had been written to."""
+    """Regression test: the group discovered the new partitions only after records had been written to
+    them.
+    """
     with GroupWorld(partitions=1) as world:
         world.produce(0, 10)
 

@@ -15,7 +15,7 @@ PLACE = (TOPIC, 0)
 
 
 async def transact(log: aio.Log, values: range, *, commit: bool, name: str = "t") -> None:
-    """One transaction that writes these."""
+    """Write these values in one transaction, and commit or abort it."""
     async with log.producer(transactional_id=name, linger_ms=0) as producer:
         await write(producer, values, commit=commit)
 
@@ -136,7 +136,9 @@ def test_a_long_run_of_hidden_batches_holds_nobody_up(bytes_max: int) -> None:
 
 
 def test_offsets_that_a_transaction_commits_are_awaited() -> None:
-    """Whoever takes a partition over waits for the end of a transaction with its offsets (KIP-447)."""
+    """A member that takes over a partition waits for any open transaction with pending offsets for it
+    (KIP-447).
+    """
     with GroupWorld(1) as world:
         world.produce(0, 10)
 

@@ -1,4 +1,4 @@
-"""Group members that read until the end: every record is read, whenever members join."""
+"""Group members that read until the end together read every record, no matter when they join."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from tests.client.group_kit import GROUP, TOPIC, GroupWorld
 
 
 def until_the_end(world: GroupWorld, node: str) -> tuple[list[int], asyncio.Task[None]]:
-    """A process that reads its share, a record each 10 ms, and ends: (what it has read, its task)."""
+    """Start a process that reads its share, one record every 10 ms, and then exits. Return its values and its
+    task.
+    """
     found: list[int] = []
 
     async def work() -> None:
@@ -18,7 +20,7 @@ def until_the_end(world: GroupWorld, node: str) -> tuple[list[int], asyncio.Task
             async for record in consumer.records(until="end"):
                 found.append(int(record.value))
                 await asyncio.sleep(0.01)
-                with contextlib.suppress(StaleMember):  # it comes again
+                with contextlib.suppress(StaleMember):  # the record is delivered again
                     await consumer.commit()
 
     return found, world.loop.run_as(node, work())

@@ -1,4 +1,6 @@
-"""Fifty members, five hundred partitions: what a rebalance costs, and which members."""
+"""Tests for the cost of a rebalance with fifty members and five hundred partitions, and for which members it
+affects.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ def test_fifty_members_share_five_hundred_partitions(monkeypatch: pytest.MonkeyP
         readers = [world.reader(f"r{number}") for number in range(MEMBERS)]
         took = world.until(lambda: world.is_shared(PARTITIONS))
         assert took < 3.0
-        # docs/GROUPS.md tells users: 4 to 10 each
+        # docs/GROUPS.md promises 4 to 10 heartbeats per member.
         assert max(wire.beats.values()) <= 12, "heartbeats from joining to all consuming"
         assert sum(wire.beats.values()) <= 6.5 * MEMBERS
         world.loop.run_for(1.0)
@@ -65,8 +67,9 @@ def test_fifty_members_share_five_hundred_partitions(monkeypatch: pytest.MonkeyP
 
 
 def test_who_keeps_a_partition_reads_on_while_others_move() -> None:
-    """Records come at a steady pace; the longest gap between two of a partition that stays is that of a quiet
-    time."""
+    """Records arrive at a steady rate. In a partition that does not move, the longest gap between two records
+    is the same as without a rebalance.
+    """
     with GroupWorld(12) as world:
         readers = [world.reader(f"r{number}", commit=False) for number in range(3)]
         world.until(lambda: world.is_shared(12))
@@ -107,8 +110,11 @@ def spy(world: GroupWorld, reader: Reader, seen: dict[tuple[str, int], list[floa
 
 
 def test_positions_of_a_partition_that_others_have_had_since_are_not_committed() -> None:
-    """The consumer was not used for long; somebody else processed more, and left. The partition came back to
-    the same member, and its old position was taken: records were processed twice."""
+    """Regression test: while the consumer sat unused, another member processed more records and left.
+
+    The partition returned to the first member, whose stale position was accepted, so records were processed
+    twice.
+    """
     with GroupWorld(partitions=2) as world:
         world.produce(0, 10)
 
@@ -137,7 +143,7 @@ def test_positions_of_a_partition_that_others_have_had_since_are_not_committed()
         committed = world.offsets()
         assert list(committed.values()) == [10], "of the partition that it got"
         world.until(lambda: world.members() == [member.member_id])
-        world.loop.run_for(1.0)  # it has the partition again
+        world.loop.run_for(1.0)  # the member owns the partition again
         with pytest.raises(TransactionAborted):
             world.run(commit_late(producer, member, positions), node="one")
         assert world.offsets() == committed

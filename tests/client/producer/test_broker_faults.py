@@ -1,5 +1,6 @@
-"""A producer whose brokers lose answers, hand over, refuse and stop answering: no record is lost,
-duplicated or reordered."""
+"""No record is lost, duplicated or reordered when brokers drop responses, transfer leadership, reject batches
+or hang.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +39,7 @@ from tests.client.fake_cluster import (
 
 
 def produce(world: SimWorld, values: list[bytes], **settings: Any) -> list[Any]:
-    """Send each value in a batch of its own and wait for all; what each came to."""
+    """Send each value in its own batch, wait for all of them, and return the result or error of each."""
 
     async def work() -> list[Any]:
         async with world.log() as log, log.producer(**settings) as producer:
@@ -271,8 +272,9 @@ def test_a_delivery_that_waited_for_a_producer_id_says_why_there_was_none(world:
 
 
 def test_what_is_in_doubt_is_never_sent_under_another_identity(world: SimWorld) -> None:
-    """0000 is appended silently; when its time is up, 0001 to 0004 are in doubt too and must not be sent
-    anew, yet what was never sent goes on under a new epoch."""
+    """Record 0000 is appended without a response. When it times out, 0001 to 0004 may also have been written
+    and must not be resent, while records that were never sent continue under a new epoch.
+    """
     (partition,) = world.cluster.create(TOPIC)
     world.cluster.faults.extend([append_silently] * 5)
 
@@ -300,7 +302,9 @@ def test_what_is_in_doubt_is_never_sent_under_another_identity(world: SimWorld) 
 
 
 def test_what_was_given_up_and_comes_late_is_fenced_by_what_followed(world: SimWorld) -> None:
-    """Found by simulation (a receiver so slow that a batch arrived after later ones of its producer)."""
+    """Found by simulation: a receiver was slow enough that a batch arrived after later batches of the same
+    producer.
+    """
     (partition,) = world.cluster.create(TOPIC)
     late: list[bytes] = []
     world.cluster.faults.extend([lambda broker, at, payload, reply: late.append(bytes(payload))])
@@ -360,8 +364,9 @@ def test_a_producer_that_the_partition_forgot_goes_on_under_a_new_identity(world
 
 
 def test_in_doubt_and_forgotten_is_told_and_not_doubled(world: SimWorld) -> None:
-    """A lost acknowledgement, then the partition loses its memory of the producer: sent again it would be
-    doubled."""
+    """An acknowledgement is lost, and then the partition forgets the producer. Resending would duplicate the
+    batch.
+    """
     (partition,) = world.cluster.create(TOPIC)
 
     def lose_answer_and_memory(broker: Any, at: Any, payload: memoryview, reply: Any) -> None:
@@ -467,7 +472,7 @@ def test_what_a_silent_leader_never_answered_goes_to_one_that_another_handle_hea
             world.cluster.faults.append(ignore)
             deliveries = await send_singly(producer, [b"0001"])
             await asyncio.sleep(0.1)
-            world.cluster.move(partition, 1)  # which the consumer is told, whose request is answered
+            world.cluster.move(partition, 1)  # the response to the consumer's fetch reveals the new leader
             await asyncio.sleep(0.1)
             assert log._connected().cache.topics[TOPIC].partitions[0].leader == 1
             began = world.loop.time()

@@ -1,5 +1,7 @@
-"""Consecutive transactions of one producer: their requests, and what happens to a transaction that was
-begun with a commit when it is not used, or the answer is lost."""
+"""Tests for back-to-back transactions of one producer, where each commit also begins the next transaction.
+
+They cover the requests that are sent, an unused next transaction, and a lost commit response.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ from tests.client.transaction_kit import PARTITIONS, TOPIC, TXN, TransactionWorl
 
 
 def test_transactions_in_a_row_ask_for_their_ends_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is enlisted any more, and no marker is sent by the coordinator: records bring them along."""
+    """No partition needs enlisting again, and the coordinator sends no markers, because the next records
+    carry the commit.
+    """
     marked: list[Any] = []
     original = TransactionMarkers.send
 
@@ -67,7 +71,7 @@ def test_a_transaction_that_nobody_wants_is_given_back(wait_s: float) -> None:
 
 
 async def lose_the_answer(txn: aio.Transaction, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Commit, and never hear of it."""
+    """Commit the transaction, but drop the coordinator's response."""
     original = ClusterClient.call
 
     async def loses(self: ClusterClient, where: Any, request: Any, *args: Any, **kw: Any) -> Any:
@@ -107,7 +111,7 @@ def test_who_is_fenced_before_it_hears_of_its_commit_is_not_told_that_it_was_abo
 def test_the_answer_to_a_commit_may_come_when_the_next_transaction_is_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It began with the commit, nobody heard of it, and its time ran out."""
+    """The commit began the next transaction, which timed out because the producer never got the response."""
     with TransactionWorld() as world:
 
         async def work() -> None:

@@ -1,4 +1,6 @@
-"""A producer with healthy brokers: batching, partitioning, invalid records, the buffer, ``acks=0``."""
+"""Tests for a producer with healthy brokers: batching, partitioning, invalid records, the buffer and
+``acks=0``.
+"""
 
 from __future__ import annotations
 

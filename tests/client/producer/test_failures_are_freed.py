@@ -1,4 +1,6 @@
-"""A failed record whose error was raised can be freed, and so can everything that its user had at hand."""
+"""After a failed record's error is raised, the record and the caller's local variables can still be
+garbage-collected.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from raftlog.errors import DeliveryTimeout
 
 
 class Data:
-    """What the user wanted to send."""
+    """A stand-in for the user's data, which must be garbage-collected."""
 
 
 def ask(loop: asyncio.AbstractEventLoop, look: Callable[[Completion, Delivery], object]) -> weakref.ref[Data]:

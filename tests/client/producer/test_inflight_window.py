@@ -1,4 +1,4 @@
-"""The window of batches in flight to one partition, and what errors mean for it."""
+"""Tests for the window of in-flight batches of one partition, and for how it handles errors."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ME = Identity(7, 0)
 
 @dataclass(eq=False)
 class Batch:
-    """What the window knows of one."""
+    """A minimal batch with only the attributes that the window uses."""
 
     sequence: int = -1
     count: int = 1
@@ -169,7 +169,7 @@ def test_what_an_earlier_producer_wrote_and_the_partition_lost_is_not_this_one_s
 
 
 class Leader:
-    """A partition that keeps the rules of sequences, as the window must be able to rely on."""
+    """A model of a partition leader that enforces the sequence number rules on which the window relies."""
 
     def __init__(self) -> None:
         self.log: list[Batch] = []

@@ -1,4 +1,4 @@
-"""Batches for the same broker leave in one request, and each is answered by itself."""
+"""Batches for the same broker are sent in one request, and each gets its own response."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def topic(world: SimWorld) -> list[FakePartition]:
 
 
 def requests(world: SimWorld) -> list[list[int]]:
-    """Partitions of each produce request that came."""
+    """Return the partitions of each produce request received so far."""
     return [
         sorted(to.partition for to in request.partitions)
         for _, request in world.cluster.requests
@@ -39,14 +39,14 @@ def requests(world: SimWorld) -> list[list[int]]:
 
 
 async def everywhere(producer: Any, round_: int = 0) -> list[Any]:
-    """A record to each partition, at once."""
+    """Send one record to each partition at the same time."""
     return [await producer.send(TOPIC, b"%d" % round_, partition=n) for n in range(PARTITIONS)]
 
 
 def test_one_request_for_each_broker(world: SimWorld) -> None:
     async def work() -> None:
         async with world.log() as log, log.producer(linger_ms=0) as producer:
-            await asyncio.gather(*await everywhere(producer))  # identity and leaders are known from here on
+            await asyncio.gather(*await everywhere(producer))  # this caches the producer id and the leaders
             world.cluster.requests.clear()
             found = await asyncio.gather(*await everywhere(producer, 1))
             assert [each.offset for each in found] == [1] * PARTITIONS
@@ -167,7 +167,8 @@ def test_an_answer_that_makes_no_sense_ends_the_connection_and_the_batches_go_ag
             monkeypatch.setattr(FakeBroker, "_produce", lying)
             found = await asyncio.gather(*await everywhere(producer, 1))
             assert not lies
-            # of "twice" and the like nothing may be believed, or an offset would be another's
+            # The client must discard an invalid response (such as "twice") entirely, or a batch could get
+            # another batch's offset.
             assert [each.offset for each in found] == [1] * PARTITIONS
 
     world.run(work())
@@ -184,7 +185,7 @@ def test_whoever_closes_the_producer_at_one_answer_does_not_break_the_others(
             sender = producer._core.sender
             deliveries = await everywhere(producer, 1)
             producer._core.accumulator.inbox.wait_until_taken()
-            deliveries[0]._batch.add_callback(sender.stop)  # 3 is answered with it
+            deliveries[0]._batch.add_callback(sender.stop)  # partition 3 is in the same response
             found = await asyncio.gather(*deliveries, return_exceptions=True)
             assert found[0].offset == 1
             assert type(found[3]) is Closed

@@ -1,4 +1,4 @@
-"""Transactions of the client, against production brokers in virtual time."""
+"""Tests for the client's transactions, against production brokers in virtual time."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ from tests.client.transaction_kit import (
 
 
 class GivenUp(Exception):
-    """What the test raises inside of a transaction."""
+    """The exception that tests raise inside a transaction."""
 
 
 async def give_up(producer: aio.Producer, deliveries: list[Delivery]) -> None:
-    """A transaction that ends with an exception: one record was delivered, one was not."""
+    """Run a transaction that ends with an exception, after one record was delivered and another was not."""
     async with producer.transaction() as txn:
         deliveries.append(await txn.send(TOPIC, b"a", partition=0))
         await deliveries[0]
@@ -164,8 +164,11 @@ def test_what_was_usual_and_is_gone_costs_nothing(monkeypatch: pytest.MonkeyPatc
 
 
 def test_mistake_12_nothing_is_sent_to_a_partition_that_is_not_enlisted_durably() -> None:
-    """Redpanda 6019: the coordinator forgot what was enlisted. Nothing is sent before the enlistment has
-    arrived, nor while the coordinator alone has it: it dies, and the markers still come everywhere."""
+    """Redpanda issue 6019: the coordinator forgot which partitions were enlisted.
+
+    Nothing is sent before the enlistment arrives, or while only the coordinator has it. Even if the
+    coordinator dies, markers reach every partition.
+    """
     with TransactionWorld() as world:
         world.run(world.commit_once())
         coordinator = world.coordinator()
@@ -175,7 +178,7 @@ def test_mistake_12_nothing_is_sent_to_a_partition_that_is_not_enlisted_durably(
             return await log.producer(transactional_id=TXN, linger_ms=0).transaction().begin()
 
         txn = world.run(begin())
-        # the broker that coordinates neither answers nor hears of the enlistment
+        # Disconnect the coordinator, so that it never receives the enlist request.
         world.cluster.network.cut("app", f"broker-{coordinator}")
 
         async def send() -> None:
@@ -309,7 +312,9 @@ def test_a_transaction_that_was_open_for_too_long_was_aborted() -> None:
 
 
 def test_each_transaction_is_aborted_within_a_second_of_its_timeout() -> None:
-    """A short one that begins after a long one, too. Then the coordinator rests."""
+    """This also holds for a short timeout that begins after a long one. Afterwards the coordinator is
+    idle.
+    """
     timeouts_s = {"long": 13.0, "short": 2.0, "middle": 2.2}
     with TransactionWorld(config=BrokerConfig(internal_partitions=1)) as world:
 
@@ -332,7 +337,7 @@ def test_each_transaction_is_aborted_within_a_second_of_its_timeout() -> None:
 
 @pytest.mark.parametrize("early_ms", [-40, -10, 0, 10, 40])
 def test_timeout_against_commit_has_one_outcome(early_ms: int) -> None:
-    """Both orders: the scan that aborts comes before or after the commit."""
+    """The timeout scan runs either just before or just after the commit."""
     with TransactionWorld(seed=100 + early_ms) as world:
 
         async def work() -> bool:
@@ -359,7 +364,7 @@ def test_timeout_against_commit_has_one_outcome(early_ms: int) -> None:
 # -- who dies ------------------------------------------------------------------------------------------------
 
 DELAYS_MS = (0, 2, 4, 6, 8, 11, 15, 20, 30)
-"""After the first transaction began: at every step of it, and after it."""
+"""Delays after the start of the first transaction, chosen to hit each of its steps and the time after it."""
 
 
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
@@ -417,8 +422,9 @@ def test_the_coordinator_dies_at_any_step_and_nothing_is_seen_of_it(delay_ms: in
 
 @pytest.mark.parametrize("heard", [True, False], ids=["answer lost", "request lost"])
 def test_a_commit_without_an_answer_is_in_doubt_until_it_is_asked_again(heard: bool) -> None:
-    """Mistake 15, Pulsar 19744: a transaction that is complete is not forgotten, so that the retry of its
-    commit succeeds."""
+    """Pulsar issue 19744 (mistake 15): a completed transaction must be remembered, so that a retry of its
+    commit succeeds.
+    """
     with TransactionWorld() as world:
         world.run(world.commit_once())
         brokers = [f"broker-{each}" for each in world.cluster.brokers]
@@ -445,7 +451,8 @@ def test_a_commit_without_an_answer_is_in_doubt_until_it_is_asked_again(heard: b
                 for broker in brokers:
                     world.cluster.network.cut("app", broker)
                     world.cluster.network.break_connections("app", broker)
-                with pytest.raises(CommitInDoubt):  # it cannot even be asked now (simulator, seed 70075)
+                # the coordinator is unreachable now (simulator seed 70075)
+                with pytest.raises(CommitInDoubt):
                     await txn.commit(timeout=3.0)
                 world.cluster.network.heal()
                 await txn.commit()
@@ -458,7 +465,7 @@ def test_a_commit_without_an_answer_is_in_doubt_until_it_is_asked_again(heard: b
 def test_mistake_14_an_end_that_comes_late_does_not_touch_the_next_transaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Bufstream 0.1, found by Jepsen."""
+    """Jepsen found this bug in Bufstream 0.1."""
     with TransactionWorld() as world:
         asked = spy_on_calls(world, monkeypatch)
 
@@ -483,8 +490,9 @@ def test_mistake_14_an_end_that_comes_late_does_not_touch_the_next_transaction(
 def test_mistake_8_a_batch_in_doubt_is_not_sent_again_under_another_epoch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Redpanda 3039: the partition says that it does not know the producer; a client that bumps its epoch and
-    sends again what may be written writes it twice. Here the transaction is aborted."""
+    """Redpanda issue 3039: the partition reports an unknown producer. A client that bumps its epoch and
+    resends a possibly written batch duplicates it. raftlog aborts the transaction instead.
+    """
     with TransactionWorld() as world:
         original = PartitionState.check
         forgetful = True
@@ -516,8 +524,11 @@ def test_mistake_8_a_batch_in_doubt_is_not_sent_again_under_another_epoch(
 
 
 def test_mistake_18_a_batch_given_up_leaves_its_bytes_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Kafka 21065: an expired batch's buffer was used again while it was in flight, and a record came out in
-    another topic. Here what was given up goes out late, as it was, and is refused or hidden."""
+    """Kafka issue 21065: an expired batch's buffer was reused while in flight, and a record appeared in
+    another topic.
+
+    In raftlog, an expired batch is sent late but unchanged, and is rejected or hidden.
+    """
     with TransactionWorld() as world:
         world.run(world.commit_once())
 
@@ -590,7 +601,7 @@ def test_a_producer_that_is_closed_aborts_what_is_open() -> None:
 
 
 def test_identities_go_on_from_transaction_to_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each has an epoch of its own (KIP-890), and sequences from 0."""
+    """Each transaction has its own epoch (KIP-890), and its sequence numbers start at 0."""
     with TransactionWorld() as world:
         asked = spy_on_calls(world, monkeypatch)
 

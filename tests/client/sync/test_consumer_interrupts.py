@@ -1,7 +1,7 @@
-"""Ctrl-C, ``ray.cancel`` or a signal handler interrupts a consumer at any point: no record is skipped, and no
-offset is committed whose record the program did not get.
+"""Tests that interrupt a consumer at any point, as Ctrl-C, ``ray.cancel`` or a signal handler would.
 
-By default a sample of these points is tested; ``INTERRUPTS=all`` takes every one.
+No record may be skipped, and no offset may be committed for a record that the program did not receive. By
+default a sample of the points is tested. Set ``INTERRUPTS=all`` to test every one.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:R
 
 @pytest.fixture(scope="module")
 def log() -> Iterator[Log]:
-    """A topic of two partitions with small batches, some of which transactions wrote."""
+    """Provide a Log with a two-partition topic of small batches, some of them transactional."""
     with LocalCluster() as cluster:
         cluster.log.create_topic(TOPIC, partitions=PARTITIONS)
         with cluster.log.producer() as plain, cluster.log.producer(transactional_id="t") as producer:
@@ -51,7 +51,7 @@ def log() -> Iterator[Log]:
 
 
 def poll(consumer: Consumer, got: list[Place]) -> None:
-    """Two polls and commits, and a seek back."""
+    """Poll and commit twice, and seek backwards."""
     for count in (7, 16):
         got += [(each.partition, each.offset) for each in consumer.poll(PATIENCE_S, count)]
         consumer.commit()
@@ -62,7 +62,7 @@ def poll(consumer: Consumer, got: list[Place]) -> None:
 
 
 def iterate(consumer: Consumer, got: list[Place]) -> None:
-    """Record by record, through several batches, with a commit on the way."""
+    """Iterate record by record through several batches, with one commit along the way."""
     for number, record in enumerate(consumer):
         got.append((record.partition, record.offset))
         if number == 8:
@@ -75,8 +75,11 @@ def iterate(consumer: Consumer, got: list[Place]) -> None:
 def goes_on(
     log: Log, group: str, use: Callable[[Consumer, list[Place]], None], visits: Visits, **settings: object
 ) -> bool:
-    """Use a consumer, interrupted or not, and read the rest with it: all must have come, and at no time may
-    more be committed than that. Returns whether there was an interrupt."""
+    """Use a consumer, possibly interrupting it, and then read the rest. Return whether there was an
+    interrupt.
+
+    Every record must arrive, and the committed offsets must never get ahead of the received records.
+    """
     got: list[Place] = []
     was_interrupted = False
 
@@ -101,12 +104,12 @@ def goes_on(
 
 
 offsets: dict[int, list[int]] = {}
-"""What there is to read of each partition: markers have offsets, too."""
+"""The offsets of the readable records in each partition. Transaction markers take the other offsets."""
 groups = (f"g{number}" for number in itertools.count())
 
 
 def in_time(work: Callable[[], bool]) -> bool:
-    """Do it on a thread of its own: what hangs is to fail, and not to hang the tests."""
+    """Run the function on its own thread, so that a hang fails the test instead of blocking the test run."""
     outcome: list[bool | BaseException] = []
 
     def run() -> None:
@@ -152,7 +155,9 @@ def test_an_interrupt_at_any_point_passes_nothing_over(
 def test_a_signal_handler_may_use_the_consumer_or_is_told_why_not(
     log: Log, use: Callable[[Consumer, list[Place]], None], method: str
 ) -> None:
-    """At any point of what it interrupts; and nothing hangs, nor is committed before it was handed out."""
+    """The handler runs at any point of the interrupted call. Nothing hangs, and no record is committed before
+    it is returned.
+    """
     known = Visits(lambda point, passed: None)
     goes_on(log, next(groups), use, known)
     refused = 0

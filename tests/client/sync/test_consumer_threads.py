@@ -1,4 +1,6 @@
-"""Blocking group consumers against production brokers: several threads, and ``close`` from another one."""
+"""Tests for blocking group consumers against production brokers, with several threads and cross-thread
+``close``.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ GROUP = "readers"
 
 @pytest.fixture
 def log() -> Iterator[Log]:
-    """A cluster with a topic of four partitions, a hundred records in all."""
+    """Provide a cluster with a four-partition topic that holds a hundred records in total."""
     with LocalCluster(brokers=1) as cluster:
         cluster.log.create_topic(TOPIC, partitions=4)
         with cluster.log.producer() as producer:
@@ -32,7 +34,7 @@ def log() -> Iterator[Log]:
 
 
 def wait_until(condition: Callable[[], bool], seconds: float = PATIENCE_S) -> None:
-    """Block until a condition of other threads holds."""
+    """Block until other threads make the condition true."""
     event = threading.Event()
     deadline = time.monotonic() + seconds
     while not condition():
@@ -98,7 +100,7 @@ def test_closing_from_another_thread_leaves_the_group(log: Log) -> None:
     thread = threading.Thread(target=consume)
     thread.start()
     wait_until(lambda: read == 100)
-    wait_until(lambda: consumer._use.user is not None)  # in a poll that finds nothing more
+    wait_until(lambda: consumer._use.user is not None)  # the consumer is waiting in a poll
     assert len(log.describe_group(GROUP).members) == 1
     with pytest.raises(ConcurrentUse):
         consumer.commit()
@@ -110,7 +112,9 @@ def test_closing_from_another_thread_leaves_the_group(log: Log) -> None:
 
 @pytest.mark.parametrize("semantics", ["at-least-once", "at-most-once"])
 def test_an_iteration_ends_at_a_close_from_another_thread_and_loses_nothing(log: Log, semantics: str) -> None:
-    """What was committed before it was handed out is nobody else's to read."""
+    """Records that were committed in advance must still be returned, because no other consumer will read
+    them.
+    """
     got = 0
     consumer = log.consumer(TOPIC, group=GROUP, semantics=semantics)
     for _ in consumer:

@@ -1,5 +1,6 @@
-"""Blocking producers as people use them: created in a function that returns, used in callbacks, given
-endless input."""
+"""Tests for realistic uses of blocking producers: dropped without closing, used in callbacks, and fed endless
+input.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ def world() -> Iterator[RealWorld]:
 
 
 def test_what_a_dropped_producer_was_given_is_delivered(world: RealWorld) -> None:
-    """A function makes a producer, sends and returns; and so does the Log itself."""
+    """A function creates a Log and a producer, sends a record, and returns without closing either."""
     (partition,) = world.do(world.cluster.create, TOPIC)
 
     def report(number: int) -> Delivery:

@@ -1,7 +1,7 @@
-"""A thread that uses a producer is interrupted at any point: each record is sent once or not at all, and the
-producer can be used further.
+"""Tests that interrupt a thread at any point while it uses a producer.
 
-By default a sample of these points is tested; ``INTERRUPTS=all`` takes every one.
+Each record must be sent once or not at all, and the producer must remain usable. By default a sample of the
+points is tested. Set ``INTERRUPTS=all`` to test every one.
 """
 
 from __future__ import annotations
@@ -22,17 +22,19 @@ from tests.client.interrupts import Interrupted, Steps, steps_of
 from tests.client.real_world import TOPIC, RealWorld
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
-"""Interrupted before anything was done."""
+"""An interrupt can arrive before a coroutine has started, which makes Python warn that it was never
+awaited.
+"""
 
 
 class Run:
-    """Sends in all the ways there are, and keeps what is known of each record."""
+    """Sends records through every API, and tracks what is known about each record."""
 
     def __init__(self, world: RealWorld, number: int) -> None:
         self.world = world
         self.number = number
         self.sent: set[bytes] = set()
-        """The producer has taken them."""
+        """The records that the producer has accepted."""
         self.producer = world.log.producer(linger_ms=1, compression="none")
 
     def value(self, name: str) -> bytes:
@@ -104,7 +106,7 @@ def test_a_signal_handler_uses_the_producer_in_which_its_thread_stands(world: Re
 
 
 def test_an_exception_at_any_step_of_a_transaction_leaves_all_of_it_or_nothing() -> None:
-    """The producer goes on with the next one, and what was committed is there."""
+    """The producer can run the next transaction, and every committed record is in the log."""
     with LocalCluster(brokers=1) as cluster:
         log = cluster.log
         log.create_topic(TOPIC)
@@ -135,7 +137,7 @@ def test_an_exception_at_any_step_of_a_transaction_leaves_all_of_it_or_nothing()
 
 
 def test_a_signal_handler_uses_the_log_that_its_thread_uses_for_the_first_time(world: RealWorld) -> None:
-    """And whoever is interrupted there uses it again."""
+    """A thread that is interrupted during its first use of a Log can also use that Log again."""
 
     def use(log: Log) -> None:
         assert log.topics() == [TOPIC]
@@ -156,7 +158,7 @@ def test_a_signal_handler_uses_the_log_that_its_thread_uses_for_the_first_time(w
 
 
 def handler(run: Run, call: str) -> Callable[[], None]:
-    """What a program does when it is told to end."""
+    """Return a signal handler that does what a program would do when told to stop."""
 
     def handle() -> None:
         try:

@@ -1,4 +1,4 @@
-"""``log.table`` for threads, and for the copies that a process gets of it."""
+"""Tests for the blocking ``log.table``, including the copies that a process gets by unpickling."""
 
 from __future__ import annotations
 
