@@ -1,7 +1,17 @@
-"""Which replicas run on a broker.
+"""Manages the set of replicas that run on a broker, and the background work on them.
 
-Begin with ``replica_manager.py``: it creates, opens and deletes replicas as the metadata says, and lists them
-in the table of ``replica_table.py``. ``replica_repair.py`` repairs damaged ones from peers, and
-``housekeeping.py`` lets each drop what it does not need any more. ``dead_letter_counts.py`` counts the dead
-letters in those that the broker leads.
+Begin with ``replica_manager.py``, which creates, opens and deletes replicas according to the metadata, and
+lists them in the table of ``replica_table.py``. ``replica_repair.py`` repairs damaged replicas from peers,
+and ``housekeeping.py`` lets each replica drop the data that it no longer needs. ``dead_letter_counts.py``
+counts the dead letters in the partitions that the broker leads. ``cut_maker.py`` and ``cut_part.py`` save the
+cluster in its archive.
+
+Terms used in this package:
+
+- A *cut* is a consistent snapshot of the whole cluster in the archive.
+- A *tail* is an archived log segment, with the entries that a cut needs and that are not in a volume yet.
+- A *volume* is an immutable file of compacted or archived records.
+- The *journal* is the broker's write-ahead log (WAL).
+- A leader's *staged* state includes its uncommitted entries. It exists only while the leader is serving.
+- An *amnesiac* replica may have lost entries that it had acknowledged, and does not vote.
 """

@@ -1,9 +1,11 @@
-"""Looks now and then at all volumes in the archive, for every replica of a broker at once: that takes one
-request for a thousand volumes, and not one for each partition.
+"""Periodically scans the volume files in the archive, on behalf of all replicas of a broker.
 
-What is missing the replicas write again, and they remove what nobody needs
+One listing for all replicas takes one request per thousand volumes, rather than one per partition.
+
+The replicas then upload what is missing and remove what is no longer needed
 (:mod:`raftlog.broker.partitions.volume_upkeep`). The volumes of deleted topics are removed here, by the
-leader of the metadata group."""
+leader of the metadata group.
+"""
 
 from __future__ import annotations
 
@@ -29,20 +31,22 @@ logger = logging.getLogger("raftlog.broker")
 LOOK_S: Final = 600.0
 FIRST_LOOK_S: Final = 60.0
 _REQUEST_S: Final = 30.0
-"""Each request of a look puts off the next one by so much: they cost money."""
+"""The interval between archive scans is at least this time for each request that the last scan needed,
+because requests cost money.
+"""
 _REMOVAL_S: Final = 60.0
 _NAMED_MAX: Final = 1000
 _TOPIC: Final = re.compile("[0-9a-f]{32}")
 _ALL: Final = "all"
-"""In the name of a marker: all volumes of the topic."""
+"""In the name of a removal marker in the archive, this stands for all volume files of the topic."""
 
 
 Upkeeps: TypeAlias = Mapping[tuple[bytes, int], VolumeUpkeep]
-"""(topic id, partition) -> what looks after its volumes."""
+"""Maps (topic id, partition) to the object that maintains that partition's volume files in the archive."""
 
 
 class Metadata(Protocol):
-    """The replica of the metadata group, as far as this module knows it."""
+    """The parts of the metadata group's replica that this module uses."""
 
     machine: MetadataState
     node: RawNode
@@ -53,8 +57,11 @@ class Metadata(Protocol):
 
 
 def missing_objects(archive: Archive | None, upkeeps: Upkeeps) -> list[str]:
-    """What a broker knows to be missing in the archive: tails of cuts, and volumes of partitions that it
-    leads. Of very much, some."""
+    """Return the objects that this broker knows to be missing from the archive.
+
+    These are archived log segments (tails) of cuts, and volume files of the partitions that it leads. The
+    list of volumes is truncated if it is very long.
+    """
     if archive is None:
         return []
     volumes = chain.from_iterable(each.missing() for each in upkeeps.values())
@@ -62,11 +69,13 @@ def missing_objects(archive: Archive | None, upkeeps: Upkeeps) -> list[str]:
 
 
 class ArchiveUpkeep:
-    """Args:
-    archive: that the broker uses.
-    metadata: its replica of the metadata group.
-    find_upkeeps: returns those of the partitions that run on it.
-    find_cuts: returns what is known of the cuts that are kept.
+    """Periodically checks the volume files in the archive, and removes those of deleted topics.
+
+    Args:
+        archive: The archive that the broker uses.
+        metadata: The broker's replica of the metadata group.
+        find_upkeeps: Returns the volume upkeep of each partition that runs on the broker.
+        find_cuts: Returns what is known about the retained archive cuts (cluster snapshots).
     """
 
     def __init__(
@@ -82,26 +91,29 @@ class ArchiveUpkeep:
         self._find_cuts = find_cuts
         self._scrub = Scrub[tuple[tuple[bytes, int], Volume]]()
         self._deleted = Unneeded(archive)
-        """Topics that were deleted."""
+        """The deleted topics whose volume files are still in the archive."""
         self._term = 0
-        """In which this broker led the metadata group when it noted these."""
+        """The term in which this broker led the metadata group when it recorded the deleted topics."""
 
     async def run(self) -> None:
-        """Look, for ever."""
+        """Scan the archive periodically, until cancelled."""
         loop = asyncio.get_running_loop()
         look_s = loop.time() + FIRST_LOOK_S
         while True:
             await asyncio.sleep(min(_REMOVAL_S, max(look_s - loop.time(), 0.0)))
             try:
                 if loop.time() >= look_s:
-                    look_s = loop.time() + FIRST_LOOK_S  # unless it succeeds
+                    # If the scan fails, it is retried after this shorter interval.
+                    look_s = loop.time() + FIRST_LOOK_S
                     look_s = loop.time() + max(LOOK_S, _REQUEST_S * await self._look())
                 await self._remove_deleted()
             except RaftlogError as error:
                 logger.info("the archive is not looked after now: %s", error)
 
     async def _look(self) -> int:
-        """Tell all replicas what the archive has of their volumes. Returns how many requests that took."""
+        """List the volume files in the archive, and pass each replica its part. Returns the number of listing
+        requests.
+        """
         requests, folder = 0, ""
         objects: dict[str, int] = {}
         topics: dict[str, set[int]] = {}
@@ -111,7 +123,7 @@ class ArchiveUpkeep:
             for each in part:
                 thing, number = split_marker(each.name)
                 topic, _, rest = thing.removeprefix(f"{VOLUMES}/").partition("/")
-                if _TOPIC.fullmatch(topic):  # else it is not ours
+                if _TOPIC.fullmatch(topic):  # Other names were not written by raftlog.
                     topics.setdefault(topic, set()).update([number] if rest == _ALL else [])
                 where = each.name.rpartition("/")[0]
                 if where != folder:
@@ -126,7 +138,9 @@ class ArchiveUpkeep:
         return requests
 
     async def _read_some(self) -> None:
-        """Read volumes of partitions that this broker leads, as long as damage could be made good."""
+        """Verify some archived volume files of the partitions that this broker leads, among those that it
+        could still repair.
+        """
         upkeeps = self._find_upkeeps()
         sizes = {(group, each): each.length for group in upkeeps for each in upkeeps[group].repairable()}
         for group, volume in self._scrub.next(sizes):
@@ -136,11 +150,15 @@ class ArchiveUpkeep:
     # -- deleted topics --------------------------------------------------------------------------------------
 
     async def _note_deleted(self, topics: dict[str, set[int]]) -> None:
-        """Note which of these topics exist no more: their ids in the archive -> numbers in their markers."""
+        """Record which of the topics found in the archive no longer exist.
+
+        ``topics`` maps their ids, as they appear in the archive, to the numbers in their removal markers.
+        """
         metadata = self._metadata
         if metadata.staged is None:
             return
-        await metadata.confirm_leadership()  # so all topics in the list are known here
+        # This guarantees that the local metadata knows every topic in the listing.
+        await metadata.confirm_leadership()
         if self._term != metadata.node.term:
             self._deleted, self._term = Unneeded(self._archive), metadata.node.term
         self._deleted.note(
@@ -152,7 +170,9 @@ class ArchiveUpkeep:
         )
 
     async def _remove_deleted(self) -> None:
-        """Remove the volumes of deleted topics that no kept cut has any more."""
+        """Remove the volume files of deleted topics that no retained archive cut (cluster snapshot) refers
+        to.
+        """
         metadata, cuts = self._metadata, self._find_cuts()
         if metadata.staged is None or metadata.node.term != self._term or not self._deleted.has_news(cuts):
             return

@@ -1,4 +1,4 @@
-"""The replicas that the metadata assign to one broker."""
+"""Tracks the replicas that the metadata assigns to one broker."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from raftlog.state.topic_changes import TopicChanges
 
 
 class Assignments:
-    """Follows the metadata.
+    """The replicas that are assigned to one broker, updated incrementally from the metadata.
 
     Args:
-        broker_id: of the broker.
+        broker_id: The id of the broker.
 
     Attributes:
-        by_id: replica id -> (topic, partition) of the replicas that should be here.
+        by_id: Maps the id of each replica that should be on the broker to its (topic, partition).
     """
 
     def __init__(self, broker_id: int) -> None:
@@ -23,11 +23,14 @@ class Assignments:
         self._broker_id = broker_id
         self._changes = TopicChanges()
         self._by_topic: dict[bytes, dict[int, int]] = {}
-        """Topic id -> replica id -> partition: wanted replicas, and leaving ones until they have left their
-        group."""
+        """Maps topic id and replica id to the partition. This includes replicas that are being removed, until
+        they have left their Raft group.
+        """
 
     def update(self, topics: Iterable[Topic]) -> set[int]:
-        """Take over the newest topics. Returns the ids of the replicas whose topics have changed."""
+        """Update the assignments from the latest topics, and return the ids of the replicas whose topics have
+        changed.
+        """
         changed: set[int] = set()
         for change in self._changes.take(topics):
             own = self._by_topic.pop(change.topic_id, {})
@@ -45,7 +48,7 @@ class Assignments:
         return changed
 
     def partners(self) -> set[int]:
-        """The brokers that have replicas of the same partitions."""
+        """Return the brokers that have a replica of at least one of this broker's partitions."""
         return {
             broker_id
             for topic, index in self.by_id.values()

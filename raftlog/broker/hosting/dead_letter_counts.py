@@ -1,7 +1,8 @@
-"""Counts the dead letters of a topic: the records in ``<topic>.dead`` that nobody has retried or removed.
+"""Counts a topic's dead letters: the records in ``<topic>.dead`` that have not been retried or removed.
 
-Offsets do not tell, because letters are written in transactions, whose markers and aborted records have
-offsets too. So the leader reads each letter once, when somebody first asks, and remembers where it is.
+The count cannot be derived from offsets, because dead letters are written in transactions, whose markers and
+aborted records take up offsets too. The leader therefore reads each dead letter once, when a count is first
+requested, and remembers its offset.
 """
 
 from __future__ import annotations
@@ -29,16 +30,18 @@ from raftlog.state.queues import QueueState
 _READS_MAX: Final = 16
 _RANGES_MAX: Final = 100_000
 _PATIENCE_S: Final = 0.5
-"""One count reads so often, remembers so many ranges and waits so long at most. The rest is estimated."""
+"""The limits for one count: the number of reads, the number of offset ranges to remember, and the time to
+wait. Whatever is not read within them is estimated.
+"""
 
 
 def letters_of(image: MetadataState, topic: Topic) -> Topic | None:
-    """The usual topic of a topic's dead letters, if it exists."""
+    """Return the default dead-letter topic of ``topic``, or None if it does not exist."""
     return image.topics.get(name_with_ending(topic.name, DEAD_ENDING))
 
 
 class _Letters:
-    """Where the letters of one partition are, from the offset ``start`` on."""
+    """Tracks the offsets of the dead letters in one partition, from the offset ``start`` on."""
 
     def __init__(self, replica: PartitionReplica, start: int) -> None:
         self.replica: Final = replica
@@ -47,7 +50,7 @@ class _Letters:
         self._found = Runs()
 
     async def read_from(self, start: int) -> None:
-        """Forget the letters below this offset, and look for new ones."""
+        """Forget the dead letters below ``start``, and scan the log for new ones."""
         self.start = start
         self._found.remove(0, start)
         self._finder.unread.remove(0, start)
@@ -62,7 +65,11 @@ class _Letters:
             self._found.update(found.tasks)
 
     def count(self, finished: Runs) -> int:
-        """How many are not finished. What is not read is taken to have as many markers as the whole log."""
+        """Return the number of dead letters that are not in ``finished``.
+
+        The part of the log that has not been read is assumed to have the same share of transaction markers as
+        the whole log.
+        """
         replica = self.replica
         unread = Runs(self._finder.unread.within(0, replica.machine.last_stable_offset)).without(finished)
         offsets = offsets_between(replica.first_offset, replica.committed_offset)
@@ -72,10 +79,10 @@ class _Letters:
 
 
 class DeadLetterCounts:
-    """The dead letters in the partitions that one broker leads.
+    """Counts the dead letters in the partitions that one broker leads.
 
     Args:
-        router: the broker's way to the coordinators of groups.
+        router: Sends requests to the group coordinators.
     """
 
     def __init__(self, router: LeaderRouter) -> None:
@@ -85,7 +92,10 @@ class DeadLetterCounts:
     def find(
         self, image: MetadataState, replicas: Iterable[object], topic_ids: Collection[bytes] | None = None
     ) -> list[tuple[Topic, PartitionReplica]]:
-        """(topic, a partition of its dead letters that this broker leads), of these topics or of all."""
+        """Return a (source topic, replica) pair for each dead-letter partition that this broker leads.
+
+        If ``topic_ids`` is given, only those source topics are considered.
+        """
         led: dict[bytes, list[PartitionReplica]] = {}
         for each in replicas:
             if isinstance(each, PartitionReplica) and each.staged is not None:
@@ -104,7 +114,9 @@ class DeadLetterCounts:
         ]
 
     async def count(self, image: MetadataState, topic: Topic, replica: PartitionReplica) -> int | None:
-        """How many dead letters of the topic this partition has; None: that cannot be said now."""
+        """Return how many of the topic's dead letters this partition holds, or None if that cannot be
+        determined now.
+        """
         group = revive_group(topic.name)
         queue = replica.machine.queues.by_group.get(group)
         try:
@@ -115,13 +127,18 @@ class DeadLetterCounts:
         letters = self._letters.get(replica.replica_id)
         if letters is None or letters.replica is not replica or start < letters.start:
             letters = self._letters[replica.replica_id] = _Letters(replica, start)
-        with suppress(RaftlogError, TimeoutError):  # the letters are damaged, or in an archive that is slow
+        # The records may be damaged, or in a slow archive. The unread part is then estimated.
+        with suppress(RaftlogError, TimeoutError):
             async with asyncio.timeout(_PATIENCE_S):
                 await letters.read_from(start)
         return letters.count(Runs() if queue is None else queue.done)
 
     async def _revived_below(self, image: MetadataState, group: str, replica: PartitionReplica) -> int:
-        """Before letters were a queue, a consumer group of the same name has revived them."""
+        """Return the offset below which an older release has already retried the dead letters.
+
+        Before dead-letter topics were queues, a consumer group of the same name retried the records, so this
+        is that group's committed offset.
+        """
         groups, spec = internal_topic(image, GROUPS_TOPIC), replica.log.spec
         if groups is None or replica.first_offset == replica.committed_offset:
             return 0

@@ -1,21 +1,22 @@
-"""The end of deleted topics: no record may be acknowledged that nobody can read any more.
+"""Fences deleted topics, so that no record is acknowledged that can no longer be read.
 
-A broker takes its replicas of a topic out of service in the step in which it applies the topic's deletion.
-Others apply it a moment later, or much later if they are cut off, and until then a leader may commit with
-those that know as little. So a deletion is answered when too few such brokers are left, and so is the
-creation of a topic under the name of a deleted one:
+A broker takes its replicas of a topic out of service in the same step in which it applies the topic's
+deletion. Other brokers apply the deletion a moment later, or much later if they are partitioned. Until then,
+a leader can still commit records together with other brokers that are equally out of date. The response to a
+deletion therefore waits until too few such brokers are left to commit. So does the response to creating a
+topic with the name of a deleted one:
 
 ==================================== =========================================================================
 a broker that has not confirmed it   may acknowledge records
 ==================================== =========================================================================
-answers                              until it has applied the deletion, which it says itself
-is not running                       no more: it takes no records after a start before it has caught up
-is silent                            for ``_GONE_S``. Ray ends the processes of a node that it cannot reach
-                                     for a minute, and a process that stood still for so long catches up first
+responds                             until it has applied the deletion, which it reports itself
+is not running                       no longer: after a start it accepts no records until it has caught up
+is silent                            for ``_GONE_S``. Ray kills the processes of a node that it cannot reach
+                                     for a minute, and a process that was frozen that long catches up first
 ==================================== =========================================================================
 
-Only the leader of the metadata group waits for others. Deletions that it does not remember are older than its
-last start.
+Only the leader of the metadata group waits for other brokers. Any deletion that it does not remember happened
+before its last start.
 """
 
 from __future__ import annotations
@@ -36,16 +37,20 @@ from raftlog.storage.replica_log import ReplicaLog
 
 _GONE_S: Final = 90.0
 _STILL_S: Final = 60.0
-"""After standing still for so long, which is shorter, a broker does not trust its metadata."""
+"""A broker that was frozen for this time does not trust its metadata until it has caught up. This must be
+shorter than ``_GONE_S``.
+"""
 _PATIENCE_S: Final = 4.0
-"""A request waits no longer. Clients repeat it."""
+"""The maximum time for which a request waits for other brokers to apply a deletion. After that, the client
+retries.
+"""
 _ASK_S: Final = 1.0
 _PAUSE_MIN_S: Final = 0.002
 _PAUSE_MAX_S: Final = 0.2
 
 
 class Endable(Protocol):
-    """A replica."""
+    """The parts of a replica that are needed to take it out of service."""
 
     log: ReplicaLog
 
@@ -56,7 +61,7 @@ class Endable(Protocol):
 
 
 class Host(Protocol):
-    """The broker."""
+    """What ``DeletedTopics`` needs from the broker."""
 
     runtime: Runtime
     peers: Peers
@@ -72,13 +77,14 @@ class Host(Protocol):
 
 
 class DeletedTopics:
-    """Ends the topics that the metadata have no more, on this broker and, as far as it leads the metadata
-    group, everywhere.
+    """Takes the replicas of deleted topics out of service on this broker. On the metadata leader, it also
+    waits for other brokers to do so.
 
     Args:
-        host: the broker.
-        replicas: those that run here.
-        last_heard_ms: returns when another broker was last heard, or this one began to listen.
+        host: The broker.
+        replicas: The replicas that run on this broker.
+        last_heard_ms: Returns when another broker was last heard from, or when this one started to expect its
+            heartbeats.
     """
 
     def __init__(self, host: Host, replicas: Iterable[Endable], last_heard_ms: Callable[[int], int]) -> None:
@@ -89,17 +95,23 @@ class DeletedTopics:
         self._current_until_s = 0.0
         self._seen = 0
         self._known: dict[int, int] = {}
-        """Broker -> up to which index it has applied the metadata, as it has said itself."""
+        """Maps a broker id to the metadata index that the broker has reported as applied."""
         self._ended: dict[int, int] = {}
-        """Broker -> index up to which the metadata were applied here when it was not running."""
+        """Maps a broker id to the locally applied metadata index at the time when that broker was found not
+        to be running.
+        """
         self._removed_ms: dict[int, int] = {}
-        """Removed broker -> when it was last heard. Nobody listens for it any more."""
+        """Maps the id of a removed broker to when it was last heard from. The time is saved because its
+        heartbeats are no longer tracked.
+        """
 
     # -- on this broker --------------------------------------------------------------------------------------
 
     def metadata_applied(self) -> None:
-        """Take the replicas of deleted topics out of service. Called in the step that has applied newer
-        metadata, so that nothing can be appended in between."""
+        """Take the replicas of deleted topics out of service.
+
+        This is called in the same step that applied new metadata, so that nothing can be appended in between.
+        """
         self._note_removed()
         revision = self._host.image.deletion_revision
         if revision != self._seen:
@@ -122,13 +134,17 @@ class DeletedTopics:
             replica.retire(UnknownReplica(f"{replica.name} is not on this broker any more"))
 
     def check_current(self) -> None:
-        """Raise Busy if topics may have been deleted since this broker has last heard of it: it was just
-        started, or stood still."""
+        """Raise Busy if this broker may have missed topic deletions, because it has just started or was
+        frozen.
+        """
         if self._loop.time() > self._current_until_s:
             raise Busy(f"broker {self._host.broker_id} does not know yet which topics were deleted")
 
     async def stay_current(self, catch_up: Callable[[], Awaitable[None]]) -> None:
-        """Called with current metadata. Notice whenever the broker has stood still, and catch up then."""
+        """Detect whenever the broker has been frozen, and call ``catch_up`` afterwards.
+
+        The metadata must be up to date when this is called.
+        """
         while True:
             self._current_until_s = self._loop.time() + _STILL_S
             while self._loop.time() <= self._current_until_s:
@@ -139,10 +155,10 @@ class DeletedTopics:
     # -- on all brokers --------------------------------------------------------------------------------------
 
     async def wait_until_ended(self, name: str) -> None:
-        """Wait until no deleted topic of this name can get a record any more.
+        """Wait until no deleted topic of this name can accept records any more.
 
         Raises:
-            Busy: that takes long, because of brokers that do not answer. Ask again.
+            Busy: Some brokers did not respond in time. The caller should retry.
         """
         deadline, pause = self._loop.time() + _PATIENCE_S, _PAUSE_MIN_S
         while waiting := self._unaware_of(name):
@@ -159,7 +175,7 @@ class DeletedTopics:
                 pause = min(2 * pause, _PAUSE_MAX_S)
 
     def _unaware_of(self, name: str) -> set[int]:
-        """The brokers that can still commit records of a deleted topic of this name."""
+        """Return the brokers that can still commit records to a deleted topic of this name."""
         found: set[int] = set()
         for index, topic in list(self._host.image.deletions.values()):
             if topic.name == name:
@@ -179,7 +195,7 @@ class DeletedTopics:
         return self._loop.time() - self._heard_ms(broker_id) / 1000 >= _GONE_S
 
     async def _ask(self, broker_id: int) -> None:
-        """Find out how new a broker's metadata are, or that it does not run."""
+        """Find out which metadata index a broker has applied, or that it is not running."""
         index = self._host.image.applied_index
         try:
             request = MetadataRequest([], without_brokers=True)
@@ -191,7 +207,9 @@ class DeletedTopics:
             self._known[broker_id] = answer.version
 
     async def _is_refused(self, broker_id: int) -> bool:
-        """Whether the broker's machine answers that no process listens at its address."""
+        """Return whether connecting to the broker fails with "connection refused", which shows that it is not
+        running.
+        """
         address = self._host.peers.addresses.get(broker_id)
         if address is None:
             return False
@@ -206,15 +224,15 @@ class DeletedTopics:
 
 
 def _committing(partition: Partition, unaware: set[int], leading: set[int]) -> Iterable[int]:
-    """The brokers that can commit something together in a deleted partition.
+    """Return the brokers that could still lead a deleted partition and commit records to it.
 
-    Its configuration has as many voters as the partition was founded with, or as it should have. While the
-    number changes, the lower one counts.
+    The partition's configuration has either its initial number of voters or its target number. While that
+    number is changing, the lower one counts.
 
     Args:
-        partition: as the metadata had it.
-        unaware: brokers that may act on metadata in which it exists.
-        leading: those of them that may take records.
+        partition: The partition, as it was in the metadata.
+        unaware: The brokers whose metadata may still contain the partition.
+        leading: The subset of ``unaware`` that may still accept records.
     """
     holders = [broker_id for _, broker_id in partition.members if broker_id in unaware]
     voters = min(len(partition.founders), len(partition.replicas))

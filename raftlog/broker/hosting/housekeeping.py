@@ -1,5 +1,8 @@
-"""Every few seconds each replica drops what it does not need any more, gets the volumes that it lacks, and
-has its partition compacted if it leads."""
+"""Background loops over a broker's replicas.
+
+Every few seconds, each replica drops the data that it no longer needs and fetches the volume files that it
+lacks. A leader also compacts and archives its partition.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,17 @@ logger = logging.getLogger("raftlog.broker")
 _INTERVAL_S: Final = 5.0
 _BUSY_INTERVAL_S: Final = 1.0
 _AT_ONCE: Final = 256
-"""After so many replicas, which takes about a millisecond, the event loop does other things."""
+"""The number of replicas to visit before yielding to the event loop. Visiting them takes about a
+millisecond.
+"""
 _TIMES_AT_ONCE: Final = 100
-"""Quiet partitions began together, and their times are due together: so many are logged in one interval."""
+"""The maximum number of no-ops per interval that record the log time of idle partitions. Partitions that were
+created together become due together, so the no-ops are spread out.
+"""
 
 
 async def run_housekeeping(broker_id: int, replicas: ReplicaTable) -> None:
-    """Have these replicas do their housekeeping, one after another, for ever."""
+    """Periodically run the housekeeping of each replica, one at a time, until cancelled."""
     while True:
         await asyncio.sleep(_INTERVAL_S)
         times_left = _TIMES_AT_ONCE
@@ -35,7 +42,7 @@ async def run_housekeeping(broker_id: int, replicas: ReplicaTable) -> None:
             if number % _AT_ONCE == 0:
                 await asyncio.sleep(0)
             if times_left:
-                with suppress(RaftlogError):  # then it is due again next time
+                with suppress(RaftlogError):  # On failure, the no-op is still due in the next interval.
                     times_left -= replica.keep_time()
             if not replica.needs_housekeeping:
                 continue
@@ -50,8 +57,11 @@ async def run_housekeeping(broker_id: int, replicas: ReplicaTable) -> None:
 
 
 async def review_voters(metadata: MetadataReplica, liveness: BrokerLiveness) -> None:
-    """While this broker leads the metadata, look now and then whether other brokers should vote: nothing is
-    logged when a voter stays away."""
+    """Periodically check whether other brokers should become metadata voters, while this broker leads the
+    metadata.
+
+    This has to poll, because nothing is written to the log when a voter stays down.
+    """
     while True:
         await asyncio.sleep(_INTERVAL_S)
         if metadata.staged is not None and metadata.node.conf.learners:
@@ -60,19 +70,25 @@ async def review_voters(metadata: MetadataReplica, liveness: BrokerLiveness) -> 
 
 
 async def follow_volumes(replicas: ReplicaTable) -> None:
-    """Have these replicas get the volumes that they lack, one after another, for ever."""
+    """Periodically let each replica fetch the volume files that it lacks, one replica at a time, until
+    cancelled.
+    """
     await _for_partitions(replicas, lambda replica: replica.compaction.follow())
 
 
 async def compact_partitions(replicas: ReplicaTable) -> None:
-    """Have these replicas compact the partitions that they lead, one after another, for ever. So a broker has
-    one compaction at a time."""
+    """Periodically compact the partitions that this broker leads, until cancelled. Only one compaction runs
+    at a time.
+    """
     await _for_partitions(replicas, lambda replica: replica.compaction.run_if_due())
 
 
 async def archive_partitions(replicas: ReplicaTable) -> None:
-    """Have these replicas archive the partitions that they lead, one after another, for ever. Those to which
-    much is written have their turn more often, so that cuts find little that is in no volume."""
+    """Periodically archive the partitions that this broker leads, one at a time, until cancelled.
+
+    Fast-growing partitions are archived more often, so that an archive cut (cluster snapshot) finds little
+    data that is not in a volume file yet.
+    """
     loop = asyncio.get_running_loop()
     busy: list[PartitionReplica] = []
 
@@ -111,6 +127,7 @@ async def _work_once(
             try:
                 await work(replica)
             except NotLeader:
-                pass  # the next leader goes on
-            except (RaftlogError, FileNotFoundError) as error:  # FileNotFoundError: deleted meanwhile
+                pass  # The next leader continues the work.
+            # FileNotFoundError means that the replica was deleted in the meantime.
+            except (RaftlogError, FileNotFoundError) as error:
                 logger.warning("%s cannot be %s now: %s", replica.name, what, error)

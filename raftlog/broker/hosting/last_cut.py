@@ -1,4 +1,4 @@
-"""Saves everything that a broker leads in the archive, before the whole cluster stops."""
+"""Saves all Raft groups that a broker leads to the archive, before the whole cluster stops."""
 
 from __future__ import annotations
 
@@ -15,16 +15,18 @@ from raftlog.storage.snapshot_file import LogSnapshot
 
 _POLL_S: Final = 0.02
 _AT_ONCE: Final = 4
-"""Groups. Each may have a segment in memory."""
+"""The number of Raft groups that are saved concurrently. Each may hold a segment in memory."""
 
 
 async def save_groups(archive: Archive, replicas: ReplicaTable) -> Tail:
-    """Archive all records of the partitions that are led here, and write a snapshot of each group that is.
-    Clients should have gone: what they change meanwhile may be missing.
+    """Archive all records of the partitions that this broker leads, and upload a snapshot of each Raft group
+    that it leads.
+
+    Clients should have disconnected first, because changes that they make in the meantime may be missed.
 
     Raises:
-        ArchiveUnavailable, ArchiveRefused: the archive.
-        RaftlogError: a group cannot be saved now.
+        ArchiveUnavailable, ArchiveRefused: The upload failed.
+        RaftlogError: A group cannot be saved right now.
     """
     limit = asyncio.Semaphore(_AT_ONCE)
 
@@ -39,13 +41,13 @@ async def save_groups(archive: Archive, replicas: ReplicaTable) -> Tail:
     try:
         parts = await asyncio.gather(*tasks)
     finally:
-        for task in tasks:  # if one has failed, there is no cut
+        for task in tasks:  # If one group fails, there will be no final snapshot, so stop the others.
             task.cancel()
     return (await write_tail(archive.bucket, parts))[0]
 
 
 async def _snapshot(replica: Replica[Any]) -> LogSnapshot:
-    """A snapshot behind the last entry, once that is applied."""
+    """Wait until the replica's last entry is applied, and return a snapshot at that entry."""
     while replica.machine.applied_index < replica.node.last_index:
         if replica.staged is None:
             raise NotLeader(f"{replica.name} has another leader now")

@@ -1,4 +1,4 @@
-"""Moves a running cluster to TLS, when its setting ``tls`` becomes "required"."""
+"""Switches a running cluster to TLS when its setting ``tls`` becomes "required"."""
 
 from __future__ import annotations
 
@@ -11,30 +11,37 @@ from raftlog.errors import TlsRequired
 from raftlog.net.server import RpcServer
 
 PREPARE_S: Final = 1.0
-"""How long all brokers have to make their certificates before the first connections break."""
+"""The time that all brokers get to create their certificates before the first plaintext connections are
+closed.
+"""
 BROKERS_S: Final = 10.0
-"""How long other brokers have to learn of the setting and to connect again by themselves."""
+"""The time that other brokers get to learn of the setting and to reconnect with TLS, before their plaintext
+connections are closed.
+"""
 
 
 class KafkaPort(Protocol):
-    """The listener for Kafka clients (:mod:`raftlog.kafka`), which stands above this package."""
+    """The listener for Kafka clients. This is a protocol because :mod:`raftlog.kafka` is a higher layer than
+    this package.
+    """
 
     address: tuple[str, int]
 
     def client_ids(self) -> Iterable[str]:
-        """Names of the connected clients."""
+        """Return the client ids of the connected clients."""
 
     def close_plaintext(self) -> None:
-        """Close the connections without TLS."""
+        """Close the connections that do not use TLS."""
 
     async def close(self) -> None:
         """Stop listening, and close all connections."""
 
 
 async def end_plaintext(server: RpcServer, peers: Peers, kafka: KafkaPort | None) -> None:
-    """Replace the connections that do not use TLS. New ones are refused already.
+    """Replace the existing connections that do not use TLS. New plaintext connections are already being
+    rejected.
 
-    Clients connect again at once, and repeat what was not answered.
+    Clients reconnect immediately, and resend their unanswered requests.
     """
     await server.prepare_tls()
     await asyncio.sleep(PREPARE_S)

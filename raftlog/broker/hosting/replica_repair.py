@@ -1,30 +1,29 @@
-"""Repairs damaged replicas of this broker in place, with bytes from any peer that has them.
+"""Repairs this broker's damaged replicas in place, with bytes from any peer that has them.
 
 ::
 
-    damage: what is damaged here ----> ask the brokers that host the partition, one after another:
-      ^                                 frames from index i on that follow crc c?
-      |                              until they have reached an entry whose crc was known before,
-      '---- look again <---- put them in their place
+    find the next damaged range ----> ask the brokers that host the partition, one after another,
+      ^                                 for the entries from index i on that follow CRC c,
+      |                               until they reach an entry whose CRC was already known
+      '---- check again <---- write them in place
 
-A damaged replica that recovery could not put together does not answer until it is repaired: it neither votes
-nor acknowledges. It could vote if its term and vote are intact, but nothing would be gained. What is damaged
-had been committed, because nothing else goes to segments, except large frames whose checksum is in the
-journal. So whoever could be elected with its vote has the bytes, and can be asked for them. Repair therefore
-needs no leader and no quorum: one peer that has the bytes is enough.
+A damaged replica that recovery could not open stays silent until it is repaired: it neither votes nor
+acknowledges. It could vote if its term and vote are intact, but nothing would be gained. The damaged entries
+were committed, because only committed entries go to segments (except large entries, whose checksum is in the
+journal, the broker's WAL). Any replica that could be elected with its vote therefore has the bytes, and can
+be asked for them. Repair thus needs no leader and no quorum: one peer that has the bytes is enough.
 
-If damage is found in the files of a replica that runs, it continues to run. It does not serve the damaged
-range and does not campaign, and as leader it steps down after an election timeout, because others may have
-what it lacks.
+A running replica in whose files damage is found keeps running. It does not serve the damaged range and does
+not campaign. As a leader, it steps down after an election timeout, because others may have what it lacks.
 
-The chain of checksums proves all frames, so it does not matter which peer sends them, nor in which state that
-peer is: two replicas that are damaged at different places repair each other.
+The chain of checksums verifies all entries, so it does not matter which peer sends them or what state that
+peer is in. Two replicas that are damaged in different places repair each other.
 
-What no peer has any more cannot be repaired. If retention has dropped it everywhere, the log begins anew
-behind a peer's snapshot. If not, or if the journal lacks the replica's term and vote, the metadata group is
-asked for another replica in its place.
+Data that no peer has any more cannot be repaired. If retention has dropped it everywhere, the log restarts
+from a peer's snapshot. Otherwise, or if the journal lacks the replica's term and vote, the metadata group is
+asked to replace the replica.
 
-A partition's only replica is never replaced. It goes on without the damaged entries: it takes writes, and
+A partition's only replica is never replaced. It continues without the damaged entries: it accepts writes, and
 readers are told which records are missing (:mod:`raftlog.storage.repair.missing_records`).
 """
 
@@ -60,7 +59,9 @@ from raftlog.telemetry.logs import log_event
 logger = logging.getLogger("raftlog.broker")
 
 FRAMES_BYTES_MAX: Final = 1 << 20
-"""Limit of the frames in one answer, whatever was asked for. A single frame may be larger."""
+"""The maximum size of the log entries in one repair response, whatever size was requested. A single entry may
+be larger.
+"""
 _ASK_TIMEOUT_S: Final = 5.0
 _BEFORE_START_S: Final = 10.0
 _BACKOFF_MIN_S: Final = 0.1
@@ -68,19 +69,19 @@ _BACKOFF_MAX_S: Final = 5.0
 
 
 class ReplicaRepair:
-    """Repairs the replicas of one broker, one at a time.
+    """Repairs the damaged replicas of one broker, one at a time.
 
     Args:
-        store: of the broker.
-        peers: its connections to others.
-        router: asks brokers.
-        replicas: those that run. What cannot be repaired is noted there.
-        liveness: wakes replicas whose damage was found.
-        random: chooses the order in which peers are asked.
-        on_change: called when a replica was repaired, or has to be replaced.
+        store: The broker's storage.
+        peers: The broker's connections to other brokers.
+        router: Sends requests to other brokers.
+        replicas: The running replicas. Replicas that cannot be repaired are recorded in this table.
+        liveness: Wakes replicas in which damage was found.
+        random: Chooses the order in which peers are asked.
+        on_change: Called when a replica was repaired or has to be replaced.
 
     Attributes:
-        completed: how many replicas were repaired.
+        completed: The number of replicas that have been repaired.
     """
 
     def __init__(
@@ -106,17 +107,21 @@ class ReplicaRepair:
         self._wanted = asyncio.Event()
         self._notes: dict[int, str] = {}
         self._dropped_below = 0
-        """In the repair under way: the first index that a peer still has which was asked in vain."""
+        """During a repair, the highest first log index reported by a peer that could not supply the entries.
+        That peer has dropped everything below it.
+        """
         self._damage.on_damage_found = self._found
 
     # -- progress --------------------------------------------------------------------------------------------
 
     def retry_now(self) -> None:
-        """Try again now: a peer can be reached again."""
+        """Retry pending repairs immediately, because a peer has become reachable again."""
         self._wanted.set()
 
     def progress_of(self, replica_id: int) -> str:
-        """What is done about a replica's damage, for its row in the status; empty if there is none."""
+        """Return a description of a replica's repair for the status report, or an empty string if there is
+        none.
+        """
         return self._notes.get(replica_id, "")
 
     def _log(self, level: int, event: str, replica_id: int, what: str) -> None:
@@ -145,7 +150,7 @@ class ReplicaRepair:
             self._liveness.wake_if_busy(replica)
 
     async def run(self) -> None:
-        """Repair what is damaged, for ever."""
+        """Repair damaged replicas as they are found, until cancelled."""
         backoff = _BACKOFF_MIN_S
         while True:
             self._wanted.clear()
@@ -167,12 +172,13 @@ class ReplicaRepair:
         """Repair a replica without which the broker cannot start.
 
         Raises:
-            DamagedData: it cannot be repaired, or no peer helped in time.
+            DamagedData: The replica cannot be repaired, or no peer supplied the data in time.
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + _BEFORE_START_S
         while replica_id in self._damage.needing_repair:
-            for broker_id in self._peers.addresses:  # it cannot know who its contacts are
+            # Without its metadata, the broker does not know which peers matter, so it connects to all.
+            for broker_id in self._peers.addresses:
                 self._peers.visit(broker_id)
             await self._try(replica_id)
             if replica_id not in self._damage.needing_repair:
@@ -186,7 +192,8 @@ class ReplicaRepair:
     async def _try(self, replica_id: int) -> None:
         try:
             await self._repair(replica_id)
-        except (RaftlogError, FileNotFoundError) as error:  # FileNotFoundError: deleted meanwhile
+        # FileNotFoundError means that the replica was deleted in the meantime.
+        except (RaftlogError, FileNotFoundError) as error:
             self._notes[replica_id] = f"cannot be repaired now: {error}"
             self._log(logging.WARNING, "repair_waits", replica_id, self._notes[replica_id])
 
@@ -210,21 +217,22 @@ class ReplicaRepair:
                 return
             steps += 1
         self._notes.pop(replica_id, None)
-        if steps or was_stopped:  # the last step may have been written although it was reported as failed
+        # The last repair step may have reached the disk although it was reported as failed.
+        if steps or was_stopped:
             if self._damage.missing.get(replica_id) == missing:
                 self.completed += 1
                 self._log(logging.INFO, "replica_repaired", replica_id, "repaired")
-            self._on_change()  # if it did not run, it can be opened now
+            self._on_change()  # If the replica was not running, it can be opened now.
 
     def replace(self, spec: ReplicaSpec, why: str) -> None:
-        """Have another replica take the place of this one."""
+        """Record that the replica cannot be repaired, so that a new replica is requested in its place."""
         self._replicas.unrepairable.add(spec.replica_id)
         note = self._notes[spec.replica_id] = f"cannot be repaired: {why}"
         self._log(logging.ERROR, "replica_beyond_help", spec.replica_id, note)
         self._on_change()
 
     def _sources(self, spec: ReplicaSpec) -> list[int]:
-        """Brokers that may have what this one lacks and can be reached, in random order."""
+        """Return the connected brokers that may have the missing data, in random order."""
         peers = self._peers
         topic = None if spec.internal else self._replicas.metadata.machine.topic_by_id(spec.topic_id)
         hosts = (
@@ -235,11 +243,13 @@ class ReplicaRepair:
         return found
 
     async def _goes_on_without(self, spec: ReplicaSpec, damage: DamagedData) -> bool:
-        """Let a partition's only replica go on without what is damaged. Returns False if there are others, or
-        if that is not possible.
+        """Let a partition's only replica continue without its damaged entries.
+
+        Returns False if there are other replicas, or if the entries cannot be skipped.
 
         Raises:
-            NotLeader: nobody knows yet whether there are others, and no peer can help.
+            NotLeader: It is not known yet whether there are other replicas, and no peer can repair this kind
+                of damage.
         """
         is_only = await self._is_only_copy(spec)
         if is_only is None and not isinstance(damage, BrokenLog):
@@ -254,8 +264,10 @@ class ReplicaRepair:
         return True
 
     async def _is_only_copy(self, spec: ReplicaSpec) -> bool | None:
-        """Whether the partition has no replica on another broker, according to the newest metadata. None:
-        their leader is not known yet."""
+        """Return whether the partition has no replica on any other broker, according to the newest metadata.
+
+        Returns None if the metadata leader is not known yet.
+        """
         if spec.topic == METADATA_TOPIC:
             return False
         metadata = self._replicas.metadata
@@ -274,16 +286,18 @@ class ReplicaRepair:
     # -- frames ----------------------------------------------------------------------------------------------
 
     async def _repair_log(self, spec: ReplicaSpec, damage: BrokenLog) -> bool:
-        """Repair one damaged range of the log; returns whether that is done."""
+        """Repair one damaged range of the log, and return whether that succeeded."""
         patch = await self._damage.start_log_repair(damage)
         index, last_index = patch.index, patch.last_index
         self._dropped_below = 0
         self._notes[spec.replica_id] = f"being repaired: {damage.message}"
         try:
             sources = self._sources(spec)
-            for first in range(max(1, len(sources))):  # if their frames differ, the first one's are taken
+            # Try each peer first in turn: if peers have different entries, those of the first one are used.
+            for first in range(max(1, len(sources))):
                 if await self._collect(spec, patch, sources[first:] + sources[:first]):
-                    if self._damage.spec_of(spec.replica_id) is not None:  # else it was deleted meanwhile
+                    # Otherwise the replica was deleted in the meantime.
+                    if self._damage.spec_of(spec.replica_id) is not None:
                         await patch.apply()
                     return True
                 patch.discard_frames()
@@ -303,13 +317,15 @@ class ReplicaRepair:
         return False
 
     async def _collect(self, spec: ReplicaSpec, patch: LogRepair, sources: list[int]) -> bool:
-        """Add frames of these brokers to the patch; returns whether they prove it."""
+        """Fetch entries from ``sources`` into the patch, and return whether the checksum chain proves the
+        patch correct.
+        """
         while not patch.is_proven:
             for broker_id in sources:
                 try:
                     await patch.add(await self._frames_of(broker_id, spec, patch.index, patch.prev_crc))
                 except CorruptFrame:
-                    continue  # this broker has none, or damaged ones
+                    continue  # This broker does not have the entries, or its copies are damaged.
                 break
             else:
                 return False
@@ -330,7 +346,7 @@ class ReplicaRepair:
     # -- snapshots -------------------------------------------------------------------------------------------
 
     async def _repair_snapshot(self, spec: ReplicaSpec, damage: BrokenSnapshot) -> bool:
-        """Repair a snapshot; returns whether it is there again, or is not needed any more."""
+        """Repair a snapshot, and return whether it was restored or is no longer needed."""
         self._notes[spec.replica_id] = f"being repaired: {damage.message}"
         for index in damage.indexes:
             for broker_id in self._sources(spec):
@@ -338,13 +354,14 @@ class ReplicaRepair:
                 try:
                     await self._damage.replace_snapshot(spec.replica_id, index, data)
                 except DamagedData:
-                    continue  # this broker has none, or a damaged one
+                    continue  # This broker does not have the snapshot, or its copy is damaged.
                 return True
             if await self._do_without(spec, index):
                 return True
         if self._replicas.by_id.get(spec.replica_id) is None:
             self._dropped_below = 0
-            for broker_id in self._sources(spec):  # a broker without this entry says where its log begins
+            # A broker that lacks this entry responds with the index at which its log begins.
+            for broker_id in self._sources(spec):
                 await self._frames_of(broker_id, spec, damage.indexes[0] + 1, 0)
             first_index = self._dropped_below
             if first_index > damage.indexes[0] + 1 and await self._begin_behind(spec, first_index - 1):
@@ -354,15 +371,17 @@ class ReplicaRepair:
         return False
 
     async def _begin_behind(self, spec: ReplicaSpec, index: int) -> bool | None:
-        """Begin the log anew behind the snapshot of a peer that has dropped what this one lacks. Returns
-        whether that was done; None: no peer has sent the snapshot, but one may the next time."""
+        """Restart the log from the snapshot of a peer that has already dropped the missing entries.
+
+        Returns whether that succeeded, or None if no peer sent the snapshot but a later attempt may get it.
+        """
         begun: bool | None = None
         for broker_id in self._sources(spec):
             data = await self._snapshot_of(broker_id, spec, index)
             try:
                 begun = await self._damage.start_after_snapshot(spec.replica_id, index, data)
             except DamagedData:
-                continue  # this broker has none, or a damaged one
+                continue  # This broker does not have the snapshot, or its copy is damaged.
             if begun:
                 break
         return begun
@@ -381,9 +400,12 @@ class ReplicaRepair:
             return b""
 
     async def _do_without(self, spec: ReplicaSpec, index: int) -> bool:
-        """Do without a snapshot that no peer has. A newer one serves, if the log up to that may be dropped.
-        Otherwise the snapshot is missing until retention has dropped that part, and followers that need it
-        wait: no record is dropped for a snapshot's sake."""
+        """Try to do without a damaged snapshot that no peer has, and return whether that succeeded.
+
+        A newer snapshot can take its place if the log up to that snapshot may be dropped. Otherwise the
+        snapshot stays missing until retention has dropped that part of the log, and followers that need it
+        wait. Records are never dropped just to get rid of a damaged snapshot.
+        """
         if await self._damage.drop_snapshot(spec.replica_id, index):
             return True
         replica = self._replicas.by_id.get(spec.replica_id)
@@ -398,7 +420,7 @@ class ReplicaRepair:
     # -- for peers -------------------------------------------------------------------------------------------
 
     async def serve_log_frames(self, request: LogFramesRequest) -> tuple[LogFramesResponse, bytes]:
-        """Give log frames to a broker whose replica is damaged."""
+        """Return log entries to a broker that is repairing its replica."""
         if not (0 < request.index < 1 << 64 and 0 <= request.prev_crc < 1 << 32):
             raise ProtocolError(f"no log has such entries: {request}")
         bytes_max = min(request.bytes_max, FRAMES_BYTES_MAX)
@@ -412,7 +434,7 @@ class ReplicaRepair:
         return LogFramesResponse(first_index), b""
 
     async def serve_snapshot(self, request: SnapshotBytesRequest) -> tuple[SnapshotBytesResponse, bytes]:
-        """Give it a part of a snapshot."""
+        """Return a chunk of a snapshot to a broker that is repairing its replica."""
         if not (0 < request.index < 1 << 64 and 0 <= request.position < SNAPSHOT_BYTES_MAX):
             raise ProtocolError(f"no log has such a snapshot: {request}")
         for replica_id in self._damage.replicas_of(request.topic_id, request.partition):

@@ -1,4 +1,4 @@
-"""Which replicas run on a broker, and where requests and messages find them."""
+"""The table of a broker's replicas, in which requests and Raft messages look up their target."""
 
 from __future__ import annotations
 
@@ -20,20 +20,21 @@ _EARLY_VOTES_MAX: Final = 10_000
 
 
 class ReplicaTable:
-    """The replicas of one broker. Iterating over it gives those that run.
+    """The replicas of one broker. Iterating over the table yields the running replicas.
 
     Args:
-        broker_id: of the broker.
+        broker_id: The id of the broker.
 
     Attributes:
-        metadata: the metadata group's replica; missing until it is opened.
-        by_id: replicas that run by replica id, the metadata group's included.
-        by_partition: replicas that run by (topic id, partition).
-        retired: ids of replicas in ``by_id`` that are out of service until the broker is restarted.
-        halted: replicas that do not run, because their logs hold what only a newer release understands.
-        early_votes: the last VoteRequest to each replica that does not run here yet. In a new group the first
-            voter may campaign before the other brokers have created their replicas.
-        unrepairable: ids of damaged replicas that others have to replace.
+        metadata: The replica of the metadata group. The attribute is not set until that replica is opened.
+        by_id: The running replicas by replica id, including that of the metadata group.
+        by_partition: The running replicas by (topic id, partition).
+        retired: The ids of replicas in ``by_id`` that are out of service until the broker is restarted.
+        halted: The replicas that do not run because their logs hold data that only a newer release
+            understands.
+        early_votes: The last VoteRequest for each replica that is not running here yet. In a new group, the
+            first voter may campaign before the other brokers have created their replicas.
+        unrepairable: The ids of damaged replicas that have to be replaced.
     """
 
     metadata: MetadataReplica
@@ -57,10 +58,10 @@ class ReplicaTable:
         return iter(self.by_id.values())
 
     def find(self, topic_id: bytes, partition: int) -> AssignedReplica[Any]:
-        """The replica of a partition, whatever its topic.
+        """Return the local replica of a partition of any topic, including internal ones.
 
         Raises:
-            UnknownReplica: this broker has none (any more, or yet).
+            UnknownReplica: This broker has no replica of the partition.
         """
         found = self.by_partition.get((topic_id, partition))
         if found is None:
@@ -70,11 +71,11 @@ class ReplicaTable:
         return found
 
     def partition(self, topic_id: bytes, partition: int) -> PartitionReplica:
-        """The replica of a partition that holds records.
+        """Return the local replica of a partition that holds user records.
 
         Raises:
-            UnknownReplica: this broker has none (any more, or yet).
-            InvalidTopic: the topic is internal.
+            UnknownReplica: This broker has no replica of the partition.
+            InvalidTopic: The topic is internal.
         """
         found = self.find(topic_id, partition)
         if not isinstance(found, PartitionReplica):
@@ -82,7 +83,9 @@ class ReplicaTable:
         return found
 
     def upkeeps(self) -> dict[tuple[bytes, int], VolumeUpkeep]:
-        """(topic id, partition) -> what looks after its volumes in the archive."""
+        """Return, by (topic id, partition), the objects that maintain each partition's volume files in the
+        archive.
+        """
         return {
             group: replica.archiving.upkeep
             for group, replica in self.by_partition.items()
@@ -90,10 +93,10 @@ class ReplicaTable:
         }
 
     def with_records(self, replica_id: int) -> PartitionReplica:
-        """The replica with this id, of a partition that holds records.
+        """Return the replica with this id, which must belong to a partition that holds user records.
 
         Raises:
-            UnknownReplica: it does not run here.
+            UnknownReplica: No such replica runs on this broker.
         """
         found = self.by_id.get(replica_id)
         if not isinstance(found, PartitionReplica):
@@ -101,11 +104,12 @@ class ReplicaTable:
         return found
 
     def participant(self, topic_id: bytes, partition: int) -> ParticipantReplica:
-        """The replica of a partition that takes transaction markers: of records, or of groups.
+        """Return the replica of a partition that accepts transaction markers: a data partition or a group
+        coordinator.
 
         Raises:
-            UnknownReplica: this broker has none.
-            InvalidTopic: the partition takes no markers.
+            UnknownReplica: This broker has no replica of the partition.
+            InvalidTopic: The partition does not accept markers.
         """
         found = self.find(topic_id, partition)
         if not isinstance(found, PartitionReplica | GroupReplica):
@@ -113,5 +117,5 @@ class ReplicaTable:
         return found
 
     def coordinators(self) -> list[TransactionReplica]:
-        """The replicas that coordinate transactions now."""
+        """Return the replicas that are currently serving as transaction coordinators."""
         return [each for each in self if isinstance(each, TransactionReplica) and each.staged is not None]

@@ -1,8 +1,8 @@
-"""How far a broker has come with what it received.
+"""Tracks how far a broker has got in processing the messages that it received.
 
-A busy broker answers late. Its peers must not take that for silence: they would ask again, or elect
-another leader, which would be more to do. So brokers tell each other with their heartbeats how far they have
-come, and whoever waits for an answer knows whether it may still come.
+A busy broker responds late. Its peers must not mistake that for silence, because they would resend requests
+or elect another leader, which would add to the load. Brokers therefore report their progress in their
+heartbeats, so that a peer that is waiting for a response knows whether it may still arrive.
 """
 
 from __future__ import annotations
@@ -18,14 +18,17 @@ _SEND: Final = 2
 
 
 class Backlog:
-    """Finds out until when a broker has dealt with everything. A moment is over when the replicas that had
-    something to do then are processed, what they had to write is durable, and the messages that had to wait
-    for that are sent.
+    """Computes a watermark: the time before which a broker has fully handled everything that it received.
+
+    The watermark advances to a point in time in three stages. First the replicas that had pending work at
+    that time are processed, then their writes become durable, and finally the messages that waited for those
+    writes are sent.
 
     Args:
-        scheduler: of the broker.
-        store: its storage.
-        stall_ms: one write that takes longer than this is not waited for, because the disk may have stalled.
+        scheduler: The broker's replica scheduler.
+        store: The broker's storage.
+        stall_ms: The watermark does not wait for a single write that takes longer than this, because the disk
+            may have stalled.
     """
 
     def __init__(self, scheduler: ReplicaScheduler, store: BrokerStore, stall_ms: int) -> None:
@@ -33,16 +36,20 @@ class Backlog:
         self._store = store
         self._stall_ms: Final = stall_ms
         self._moment_ms = 0
-        """The moment that is not over yet."""
+        """The time to which the watermark will advance once the current pass through the stages completes."""
         self._over_ms = 0
         self._stage = _PROCESS
         self._since_ms = 0
-        """When this stage began."""
+        """When the current stage began."""
         self._fence = 0
-        """The number of the last replica that had something to do then."""
+        """The scheduler's count of marked replicas when the current stage began. The stage waits until that
+        number of replicas has been processed.
+        """
 
     def over_ms(self, now_ms: int) -> int:
-        """All that came before this time is dealt with."""
+        """Advance the watermark and return it. Everything received before that time has been fully
+        handled.
+        """
         while self._is_stage_over(now_ms):
             if self._stage == _SEND:
                 self._over_ms = self._moment_ms
@@ -59,7 +66,8 @@ class Backlog:
             return self._scheduler.processed >= self._fence
         store = self._store
         if store.fault is not None:
-            return True  # on a full device a write waits until there is room, and no peer should
+            # On a full device a write waits until there is space, and peers should not wait with it.
+            return True
         busy, oldest = store.disk_busy_since, store.oldest_pending_since
         is_stalled = busy is not None and now_ms - busy * 1000 > self._stall_ms
         return is_stalled or oldest is None or oldest * 1000 >= self._since_ms + 1

@@ -1,18 +1,19 @@
-"""With which brokers this one stays connected and exchanges heartbeats, and how often.
+"""Decides which brokers this one stays connected to (its *contacts*), and how often they exchange heartbeats.
 
 ========================================= =================================================================
 two brokers                               heartbeats
 ========================================= =================================================================
-share a partition                         every ``heartbeat_ms``; twice in ``election_timeout_ms`` if both
-                                          have many such partners, and the shared partitions are quiet
-both vote on the metadata                 every ``heartbeat_ms``
-one of them votes on the metadata         every ``election_timeout_ms``: no election depends on these
+share a partition                         every ``heartbeat_ms``; twice per ``election_timeout_ms`` if both
+                                          have many such partners and the shared partitions are quiesced
+both are metadata voters                  every ``heartbeat_ms``
+one of them is a metadata voter           every ``election_timeout_ms``: no election depends on these
 neither                                   none. They connect if one of them has a request for the other
 ========================================= =================================================================
 
-So only the voters have work that grows with the cluster. Two brokers may have different metadata. Each says
-in its heartbeats what it needs, and the greater need counts. Releases below feature level 7 expect to hear
-everybody, and pass nothing on: while one of them is registered, all brokers keep up with all.
+Only the voters therefore have work that grows with the cluster. Two brokers may see different metadata, so
+each states in its heartbeats which rate it needs, and the higher rate wins. Releases below feature level 7
+expect to hear from every broker, and do not relay updates. While such a broker is registered, all brokers
+exchange heartbeats with all others.
 """
 
 from __future__ import annotations
@@ -29,31 +30,41 @@ from raftlog.state.metadata import MetadataState
 
 _SPARSE_LEVEL: Final = 7
 _CALM_FROM: Final = 5
-"""With fewer partners heartbeats cost too little to let a failure be noticed later for it."""
+"""A broker lowers its heartbeat rate only if it shares partitions with at least this number of brokers. With
+fewer, heartbeats are too cheap to justify detecting failures later.
+"""
 _CALM_AFTER: Final = 2
-"""Election timeouts."""
+"""The number of election timeouts for which the shared partitions must be quiesced before the heartbeat rate
+to a broker is lowered.
+"""
 _AWAKE_MAX: Final = 32
-"""With more replicas awake, all partners count as busy."""
+"""If more replicas than this are awake, all brokers that share a partition with this one get heartbeats at
+the full rate.
+"""
 _SEEK_AFTER: Final = 3
-"""After so many election timeouts in which it hears no voter, a broker introduces itself to another one."""
+"""A broker that hears from no metadata voter for this number of election timeouts connects to some other
+broker, to make its address known.
+"""
 
 
 class Contacts:
-    """The contacts of one broker. It has none before :meth:`follow`.
+    """Tracks the brokers with which this one exchanges heartbeats. There are none until :meth:`follow` is
+    called.
 
     Args:
-        config: the broker's.
-        peers: its connections.
+        config: The broker's configuration.
+        peers: The broker's connections.
 
     Attributes:
-        paces: broker id -> how often it gets a heartbeat.
-        voters: the other brokers that vote on the metadata.
-        leader: the broker that leads the metadata, if that is this one or is heard.
-        is_hub: this broker tells all others what they cannot see themselves. That is the leader of the
-            metadata, and every voter while there is none.
-        unreached: the brokers that this one cannot reach, if it votes; else None.
-        missed: the brokers that the hub cannot reach, if this is another voter. It passes on their news.
-        revision: grows when ``paces`` change.
+        paces: Maps each contact's broker id to the rate at which it is sent heartbeats.
+        voters: The other brokers that are voters of the metadata group.
+        leader: The broker that leads the metadata group, if it is this broker or is being heard from.
+        is_hub: True if this broker relays updates to all others. The hub is the metadata leader or, while
+            there is none, every voter.
+        unreached: The brokers that this one cannot reach, or None if it is not a metadata voter.
+        missed: On a voter other than the hub, the brokers that this one can reach but the hub cannot. This
+            broker relays their updates.
+        revision: Increases whenever ``paces`` changes.
     """
 
     def __init__(self, config: BrokerConfig, peers: Peers) -> None:
@@ -69,19 +80,19 @@ class Contacts:
         self._timeout_ms: Final = config.election_timeout_ms
         self._metadata: Replica[MetadataState]
         self._away: frozenset[int] = frozenset()
-        """The brokers that no voter reaches."""
+        """The brokers that no metadata voter can reach."""
         self._unreached_for: tuple[object, ...] = ()
         self._pass_on: Callable[[Set[int] | None], None]
         self._unreached_by: dict[int, frozenset[int]] = {}
-        """Voter -> whom it cannot reach, for those that are heard."""
+        """Maps each metadata voter that is being heard from to the brokers that it reports as unreachable."""
         self._partners: Set[int] = frozenset()
         self._needs: dict[int, int] = {}
         self._asked: dict[int, int] = {}
-        """Broker id -> what its last heartbeat has asked for."""
+        """Maps a broker id to the heartbeat rate that the broker requested in its last heartbeat."""
         self._seen: tuple[object, ...] = ()
         self._votes = False
         self._busy_ms: dict[int, int] = {}
-        """Partner -> when a partition that it shares was last awake, if that was lately."""
+        """Maps a broker id to when a partition shared with it was last awake. Only recent times are kept."""
         self._led_ms = 0
         self._sought_ms = 0
         self._sought = self._own
@@ -89,27 +100,33 @@ class Contacts:
     def follow(
         self, metadata: Replica[MetadataState], now_ms: int, pass_on: Callable[[Set[int] | None], None]
     ) -> None:
-        """Go by this replica of the metadata group. ``pass_on`` is called when this broker begins to pass on
-        the news of some brokers, or of all (None)."""
+        """Start deriving the contacts from this replica of the metadata group.
+
+        ``pass_on`` is called when this broker starts relaying the updates of other brokers. It gets their
+        ids, or None for all brokers.
+        """
         self._metadata, self._pass_on, self._led_ms = metadata, pass_on, now_ms
         self._find_needs()
 
-    # -- who -------------------------------------------------------------------------------------------------
+    # -- contacts --------------------------------------------------------------------------------------------
 
     def share_partitions(self, partners: Set[int]) -> None:
-        """These brokers have replicas of the partitions that this one has."""
+        """Set the brokers that have a replica of at least one of this broker's partitions."""
         partners = partners - {self._own}
         if partners != self._partners:
             self._partners = partners
             self._find_needs()
 
     def need(self, broker_id: int) -> int:
-        """How often this broker wants to hear that one."""
+        """Return the rate at which this broker needs heartbeats from the given broker."""
         need = self._needs.get(broker_id, NEVER)
         return OFTEN if need == CALMLY and broker_id in self._busy_ms else need
 
     def asked_for(self, broker_id: int, pace: int) -> None:
-        """Another broker wants to hear this one so often; NEVER also when it has become silent."""
+        """Record the heartbeat rate that another broker requests from this one.
+
+        The rate is also set to NEVER when that broker has gone silent.
+        """
         if self._asked.get(broker_id, NEVER) == pace:
             return
         if pace == NEVER:
@@ -153,8 +170,10 @@ class Contacts:
     # -- the leader of the metadata --------------------------------------------------------------------------
 
     def update(self, now_ms: int, is_heard: Callable[[int], bool], awake: Collection[Replica[Any]]) -> None:
-        """Follow the metadata group, and the replicas that are awake. To be called before each round of
-        heartbeats."""
+        """Refresh the contacts from the metadata group and from the replicas that are awake.
+
+        Call this before each round of heartbeats.
+        """
         replica = self._metadata
         if self._seen != (replica.node.conf, replica.node.leader, replica.machine.applied_index):
             self._find_needs()
@@ -191,7 +210,10 @@ class Contacts:
             self._pass_on(self.missed - before)
 
     def cannot_reach(self, broker_id: int, unreached: Collection[int] | None) -> None:
-        """What another broker says as a voter; None: it is none, or has become silent."""
+        """Record which brokers a metadata voter reports as unreachable.
+
+        ``unreached`` is None if that broker is not a voter or has gone silent.
+        """
         said = None if unreached is None else frozenset(unreached)
         if said != self._unreached_by.get(broker_id):
             self._unreached_for = ()
@@ -212,15 +234,20 @@ class Contacts:
                 self._set_pace(broker_id)
 
     def _seek(self) -> None:
-        """Connect to the next stranger. While this broker was away, others may have become voters, which do
-        not know where it is now: the stranger tells them."""
+        """Connect to the next known broker that is not a contact.
+
+        While this broker was down, other brokers may have become voters, and they do not know its current
+        address. The broker that it connects to passes the address on to them.
+        """
         strangers = sorted(self._peers.addresses.keys() - self.paces.keys() - {self._own})
         if strangers:
             self._sought = next((each for each in strangers if each > self._sought), strangers[0])
             self._peers.visit(self._sought)
 
     def is_alive(self, broker_id: int) -> bool:
-        """Whether a broker can be reached: by this one if it has tried, else by one of the voters."""
+        """Return whether a broker is reachable: from this broker if it has tried to connect, otherwise from a
+        metadata voter.
+        """
         peers = self._peers
         if peers.is_up(broker_id):
             return True

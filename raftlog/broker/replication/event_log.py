@@ -1,6 +1,7 @@
-"""Events that operators should know of, each a log line with a name and fields.
+"""Logs the events that operators should know about, each as a log line with an event name and structured
+fields.
 
-The names are for machines and do not change; docs/MONITORING.md lists them.
+The event names are machine-readable and stable. They are listed in docs/MONITORING.md.
 """
 
 from __future__ import annotations
@@ -22,16 +23,16 @@ logger = logging.getLogger("raftlog.broker")
 def replica_event(
     level: int, event: str, message: str, broker_id: int, spec: ReplicaSpec, term: int, **fields: object
 ) -> None:
-    """Log an event of a replica.
+    """Log an event that concerns one replica.
 
     Args:
-        level: of the logging module.
-        event: its name.
-        message: what happened, to be read behind "broker 2: orders/0 ".
-        broker_id: of the replica's broker.
-        spec: the replica.
-        term: its term.
-        fields: further ones.
+        level: A level of the logging module.
+        event: The event's name.
+        message: What happened, phrased to follow a prefix such as "broker 2: orders/0 ".
+        broker_id: The id of the replica's broker.
+        spec: Identifies the replica.
+        term: The replica's current term.
+        fields: Additional structured fields.
     """
     if logger.isEnabledFor(level):
         log_event(
@@ -60,16 +61,18 @@ def leadership_changed(
     before: SoftState | None,
     leader: int | None,
 ) -> None:
-    """Count an election that a replica won, and report a leadership that it lost. (A leader reports that it
-    was elected when it begins to serve, for only then others notice.)
+    """Count an election that a replica has won, and log a leadership that it has lost.
+
+    A won election is not logged here. The leader logs it when it begins to serve, because only then do others
+    notice.
 
     Args:
-        before: the replica's role and term until now.
-        leader: broker id of the leader, if the replica knows one.
+        before: The replica's previous role and term.
+        leader: The broker id of the leader, if the replica knows one.
     """
     led = before is not None and before.role is Role.LEADER
     leads = node.role is Role.LEADER
-    # A leader that leads in a later term was no leader in between.
+    # A replica that is leader again in a later term lost its leadership in between.
     won = leads and not (led and before is not None and before.term == node.term)
     counters.elections_won += won
     if led and (won or not leads):
@@ -89,7 +92,7 @@ def leadership_changed(
 
 
 def started(broker_id: int, address: Address, store: BrokerStore) -> None:
-    """The broker has recovered what is on its disk, and serves."""
+    """Log that the broker has recovered the data on its disk and is serving."""
     incarnation, host, port = address
     log_event(
         logger,
@@ -113,7 +116,9 @@ def started(broker_id: int, address: Address, store: BrokerStore) -> None:
 
 
 def storage(broker_id: int, fault: RaftlogError | None) -> None:
-    """The storage takes no writes, or (None) takes them again."""
+    """Log that the storage has stopped accepting writes or, if ``fault`` is None, that it accepts them
+    again.
+    """
     if fault is None:
         log_event(
             logger,
@@ -137,7 +142,9 @@ def storage(broker_id: int, fault: RaftlogError | None) -> None:
 
 
 def replaced(broker_id: int, error: RaftlogError) -> None:
-    """A newer process runs the broker, or it was removed from the cluster."""
+    """Log that a newer process has taken over this broker, or that the broker was removed from the
+    cluster.
+    """
     log_event(
         logger,
         logging.ERROR,

@@ -1,9 +1,10 @@
-"""How news reach brokers that are no contacts of each other: addresses, and for Kafka clients, leaders.
+"""Spreads updates between brokers that are not directly connected: broker addresses and, for Kafka clients,
+leaders.
 
-A broker tells the *hub* what it has learned, and the hub tells all (``contacts.py`` says who that is). News
-are collected for a moment. Whoever connects says first all that it knows, and so does a new hub, so nothing
-is lost with a connection or with the hub before. If the hub cannot reach a broker, the other voters pass on
-that one's news.
+A broker reports what it has learned to the *hub*, which relays it to all brokers (``contacts.py`` decides
+which broker is the hub). Updates are batched for a moment. A broker sends everything that it knows on each
+new connection, and so does a new hub, so nothing is lost with a broken connection or with the previous hub.
+If the hub cannot reach a broker, the other metadata voters relay that broker's updates.
 """
 
 from __future__ import annotations
@@ -19,17 +20,18 @@ from raftlog.net.rpc import Addresses, Leads
 
 _COLLECT_S: Final = 0.02
 _COLLECT_EACH_S: Final = 0.002
-"""News wait so much longer for each broker that is known: a larger cluster has more news, for more brokers,
-and shall not spend more of its time on them."""
+"""The additional batching delay for each known broker. A larger cluster has more updates and more recipients,
+but should not spend a larger share of its time on them.
+"""
 
 
 class Gossip:
-    """What one broker tells others.
+    """Sends and relays one broker's updates about addresses and leaders.
 
     Args:
-        peers: its connections, and the addresses that it knows.
-        contacts: its contacts.
-        leaders: its table of leaders.
+        peers: The broker's connections, and the addresses that it knows.
+        contacts: The brokers that it stays connected to.
+        leaders: The broker's table of leaders.
     """
 
     def __init__(self, peers: Peers, contacts: Contacts, leaders: LeaderTable) -> None:
@@ -39,17 +41,21 @@ class Gossip:
         self._loop = asyncio.get_running_loop()
         self._addresses: dict[int, Address] = {}
         self._leads: dict[int, dict[bytes, dict[int, int]]] = {}
-        """Broker id -> what it has begun to lead, for those that do not hear it themselves."""
+        """Maps a broker id to the partitions that it has begun to lead. These are waiting to be relayed to
+        brokers that are not connected to it.
+        """
         self._timer: asyncio.TimerHandle | None = None
 
     def learn(self, addresses: Mapping[int, Address]) -> None:
-        """Take addresses from a handshake, or from whoever starts brokers, and pass on the new ones."""
+        """Record addresses from a handshake or from the process that starts brokers, and pass on the new
+        ones.
+        """
         if news := self._peers.learn(addresses):
             self._addresses |= news
             self._send_soon()
 
     def heard(self, broker_id: int, incarnation: int, message: Addresses) -> None:
-        """Take what another broker tells."""
+        """Handle an update about addresses and leaders from another broker."""
         if broker_id == self._contacts.leader:
             self._peers.learn(message.brokers)
         else:
@@ -62,7 +68,7 @@ class Gossip:
             self._send_soon()
 
     def connected(self, broker_id: int) -> None:
-        """Tell a broker all that it may have missed."""
+        """Send a newly connected broker all the addresses and leaders that it may have missed."""
         self._peers.tell(broker_id, Addresses(self._peers.addresses))
         if self._leaders.is_open:
             self._peers.tell(broker_id, self._leaders.describe())
@@ -71,7 +77,9 @@ class Gossip:
             self._peers.tell(broker_id, Addresses({}, relayed=others))
 
     def pass_on(self, broker_ids: Set[int] | None) -> None:
-        """Tell all brokers what is known of these (None: of all), which the hub may not have passed on."""
+        """Send all brokers what is known about ``broker_ids`` (about every broker if None), because the hub
+        may not have relayed it.
+        """
         wanted = self._peers.addresses.keys() if broker_ids is None else broker_ids
         self._addresses |= {
             each: address for each, address in self._peers.addresses.items() if each in wanted
@@ -95,13 +103,13 @@ class Gossip:
             relayed: dict[int, Leads] = {each: self._leaders.relay(each, leads[each]) for each in leads}
             if addresses:
                 peers.tell_all(contacts.voters, Addresses(addresses))
-            if addresses or relayed:  # voters hear everybody themselves
+            if addresses or relayed:  # Voters are connected to every broker, so they need no relayed leaders.
                 peers.tell_all(contacts.paces.keys() - contacts.voters, Addresses(addresses, relayed=relayed))
         elif addresses:
             hubs = contacts.voters if contacts.leader is None else (contacts.leader,)
             peers.tell_all(hubs, Addresses(addresses))
 
     def close(self) -> None:
-        """Send nothing more."""
+        """Cancel the pending send."""
         if self._timer is not None:
             self._timer.cancel()

@@ -1,4 +1,6 @@
-"""Histories of a log: ``raftlog recover`` begins a new one where a majority of a group was lost for good."""
+"""Timelines of a log. ``raftlog recover`` starts a new timeline when a group has permanently lost its
+majority.
+"""
 
 from __future__ import annotations
 
@@ -7,17 +9,18 @@ from typing import Final
 from raftlog.storage.replica_log import RecoveredLogState
 
 HISTORY_TERMS: Final = 1_000_000
-"""When a group continues without its majority, its new history begins with the next multiple of this term. So
-consumers see by the term that what they read is gone, even if the lost replicas had gone through terms that
-no survivor knows."""
+"""When a group is recovered without its majority, its new timeline starts at the next term that is a multiple
+of this number. Consumers can then tell from the term that the records they read are gone, even if the lost
+replicas had reached terms that no survivor knows.
+"""
 
 
 def lacks_beginning(recovered: RecoveredLogState) -> bool:
-    """Whether a new history has begun of which this log holds nothing yet.
+    """Return whether a forced recovery has started a new timeline of which this log holds no entry yet.
 
-    The log's configuration is then that of the old history, in which replicas without the new one may be a
-    majority. So this replica must neither vote nor campaign before a leader has sent it the new history's
-    beginning. It counts as amnesiac until then.
+    The log then still has the configuration of the old timeline, in which the replicas that lack the new
+    timeline may form a majority. This replica must therefore neither vote nor campaign until a leader has
+    sent it the start of the new timeline. It counts as amnesiac until then.
     """
     last_term = recovered.terms[-1][1] if recovered.terms else recovered.prev_term
     return recovered.hard_state.term // HISTORY_TERMS > last_term // HISTORY_TERMS

@@ -1,8 +1,8 @@
-"""Sends a request to the leader of a log: of a partition, of groups or transactions, or of the metadata.
+"""Routes a request to the leader of a log: a partition, a group or transaction coordinator, or the metadata.
 
-Who asks need not know where the leader is, nor that there may be none for a moment. If it is on this broker,
-the request goes to the handler that serves connections, too, without being encoded. Permissions are not
-checked on either way: who asks for a client has done that.
+The caller need not know where the leader is, nor handle short periods without one. If the leader is on this
+broker, the request is passed, without being encoded, to the same handler that serves connections. Permissions
+are not checked on either path: a caller that acts for a client must already have checked them.
 """
 
 from __future__ import annotations
@@ -44,28 +44,28 @@ _NO_LEADER_THERE: Final = (
     RequestTimeout,
     UnknownReplica,
 )
-"""Errors after which another broker is asked."""
+"""Errors which suggest that the broker is not the leader, so that the next attempt goes to another broker."""
 
 
 def has_not_happened(error: RaftlogError) -> bool:
-    """Whether a request certainly was not carried out, and may be if it is sent again."""
+    """Return whether the error is retriable and the request was certainly not applied."""
     return error.retriable and not error.indeterminate
 
 
 def is_retriable(error: RaftlogError) -> bool:
-    """Whether to repeat a request that may be carried out twice."""
+    """Return whether to retry a request that is safe to apply twice."""
     return error.retriable
 
 
 class LeaderRouter:
-    """The way from one broker to all logs, and to all brokers.
+    """Sends requests from one broker to the leader of any log, or to any broker.
 
     Args:
-        broker_id: of this broker.
-        leaders: who leads what, as far as it knows.
-        peers: its connections to the others.
-        serve: has it answer a request.
-        find_image: returns its metadata, which say who has replicas.
+        broker_id: The id of this broker.
+        leaders: This broker's table of partition leaders.
+        peers: This broker's connections to the others.
+        serve: Handles a request on this broker.
+        find_image: Returns this broker's metadata, which lists the replicas of each partition.
     """
 
     def __init__(
@@ -96,22 +96,25 @@ class LeaderRouter:
         pause: float = _PAUSE_S,
         bulk: bool = False,
     ) -> R:
-        """The answer of a log's leader.
+        """Send a request to the leader of a log, retrying as needed, and return the response.
 
-        If the broker that is asked names another leader, that one is asked at once, as part of the same try.
+        If the broker that receives the request names another leader, that redirect is followed immediately,
+        as part of the same attempt.
 
         Args:
-            log: (topic id, partition).
-            request: one that only a leader carries out.
-            payload: of the request.
-            within: no try begins later than so many seconds from now; 0: there is only one.
-            timeout: seconds for the answer of another broker; None: what is left of ``within``.
-            again: returns whether to try again after this error.
-            pause: seconds between tries.
-            bulk: the payload is large, and must not delay heartbeats.
+            log: The (topic id, partition) of the log.
+            request: A request that only a leader executes.
+            payload: The request's payload.
+            within: No attempt starts later than this number of seconds from now. With 0, there is only one
+                attempt.
+            timeout: The seconds to wait for a response from another broker. The default is the remainder of
+                ``within``.
+            again: Returns whether to retry after the given error.
+            pause: The backoff between attempts, in seconds.
+            bulk: Whether to use the bulk connection, so that a large payload does not delay heartbeats.
 
         Raises:
-            RaftlogError: the request was refused, or the error of the last try.
+            RaftlogError: The request was rejected, or the last attempt failed with this error.
         """
         loop = asyncio.get_running_loop()
         end, is_sent_on = loop.time() + within, False
@@ -129,11 +132,12 @@ class LeaderRouter:
                 await asyncio.sleep(pause)
 
     def choose(self, log: Target) -> int:
-        """The broker to ask for a log's leader. For callers with their own way to repeat requests, who then
-        report each error to :meth:`missed`.
+        """Return the broker to which the next request for a log's leader should go.
+
+        This is for callers that have their own retry loop. They must report each error to :meth:`missed`.
 
         Raises:
-            UnknownReplica: nothing is known of this log (any more, or yet).
+            UnknownReplica: This broker does not know the log yet, or no longer knows it.
         """
         known = self._leaders.to_ask(*log)
         if known is not None:
@@ -144,10 +148,13 @@ class LeaderRouter:
         return members[0]
 
     def missed(self, log: Target, asked: int, error: RaftlogError) -> None:
-        """That broker has not carried out a request. If it may not lead, the next one goes to the leader that
-        it names, or to the next broker with a replica."""
+        """Report that a request to the broker ``asked`` failed.
+
+        If the error suggests that the broker is not the leader, the next request goes to the leader that the
+        error names, or else to the next broker that has a replica.
+        """
         if not isinstance(error, _NO_LEADER_THERE) or self._leaders.to_ask(*log) not in (None, asked):
-            return  # or something newer was heard meanwhile
+            return  # The error is unrelated to leadership, or the table has been updated in the meantime.
         named, members = _named_in(error), self._members(log)
         if named is not None:
             self._leaders.doubt(*log, named)
@@ -156,9 +163,9 @@ class LeaderRouter:
             self._leaders.doubt(*log, members[following % len(members)])
 
     def _members(self, log: Target) -> list[int]:
-        """The brokers that may know who leads a log."""
+        """Return the brokers that may know who leads a log."""
         if log == METADATA_LOG:
-            return [self._broker_id]  # every broker has a replica
+            return [self._broker_id]  # Every broker has a replica of the metadata.
         topic = self._find_image().topic_by_id(log[0])
         if topic is None or not 0 <= log[1] < len(topic.partitions):
             return []
@@ -167,22 +174,27 @@ class LeaderRouter:
     # -- brokers ---------------------------------------------------------------------------------------------
 
     async def ask_broker(self, broker_id: int, request: Request[R], *, timeout: float) -> R:
-        """The answer of one broker: of this one, or of another within ``timeout`` seconds.
+        """Send a request to one broker, which may be this one, and return the response.
+
+        ``timeout`` is in seconds, and applies only to other brokers.
 
         Raises:
-            RaftlogError: the request was refused, or the broker cannot be reached.
+            RaftlogError: The request was rejected, or the broker cannot be reached.
         """
         return (await self._exchange(broker_id, request, b"", timeout, bulk=False))[0]
 
     async def ask_for_bytes(self, broker_id: int, request: Request[R], *, timeout: float) -> tuple[R, Buffer]:
-        """The same for an answer with a payload, which may be large."""
+        """Send a request to one broker like :meth:`ask_broker`, and also return the response's payload, which
+        may be large.
+        """
         return await self._exchange(broker_id, request, b"", timeout, bulk=True)
 
     async def ask_here(self, request: Request[R], payload: Buffer = b"") -> tuple[R, Sequence[Buffer]]:
-        """This broker's answer, as a native client gets it, and the answer's payload.
+        """Handle a request on this broker, and return the response and payload that a native client would
+        get.
 
         Raises:
-            RaftlogError: the request was refused.
+            RaftlogError: The request was rejected.
         """
         reply = _LocalReply()
         self._serve(request, memoryview(payload), reply)
@@ -199,12 +211,14 @@ class LeaderRouter:
 
 
 def _named_in(error: RaftlogError) -> int | None:
-    """The broker to which a refusal refers."""
+    """Return the leader to which a NotLeader error redirects, or None if the error is not a safe redirect."""
     return error.details.get("leader") if isinstance(error, NotLeader) and not error.indeterminate else None
 
 
 class _LocalReply:
-    """The :class:`raftlog.net.server.Reply` to a request that came through no connection."""
+    """The :class:`raftlog.net.server.Reply` for a request that this broker sent to itself, without a
+    connection.
+    """
 
     __slots__ = ("answer",)
 
@@ -220,7 +234,7 @@ class _LocalReply:
         return self.answer.done()
 
     def ok(self, response: Struct, payload: Sequence[Buffer] = ()) -> None:
-        if not self.answer.done():  # the caller may have gone
+        if not self.answer.done():  # The caller may have been cancelled.
             self.answer.set_result((response, payload))
 
     def part(self, response: Struct, size: int) -> None:

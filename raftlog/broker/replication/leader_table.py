@@ -1,14 +1,14 @@
-"""Who leads which partition, and where Kafka clients find each broker.
+"""Records which broker leads each partition, and the address at which Kafka clients reach each broker.
 
-This is a broker's only table of leaders. It is filled by its own replicas and by other brokers, and read by
-whoever tells Kafka clients of leaders or sends requests to them (``leader_router.py``).
+This is a broker's only table of leaders. It is filled by the broker's own replicas and by other brokers. It
+is read to tell Kafka clients about leaders, and to route requests to leaders (``leader_router.py``).
 
-A native client asks the brokers that host a partition. Kafka clients ask any broker for every leader, so the
-brokers of a cluster with Kafka listeners tell each other: everything when a connection comes up, and then
-only what is new, collected for a moment. Those without a connection hear it by ``gossip.py``. The highest
-term counts, and a leader stays known until the next one is: after one answer without a leader, some Kafka
-clients never use the partition again (librdkafka#5430). Addresses stay known, too, also to a broker that has
-just started (librdkafka#5511).
+A native client asks the brokers that host a partition. Kafka clients ask any broker about every leader, so
+the brokers of a cluster with Kafka listeners inform each other: they send everything when a connection comes
+up, and afterwards only changes, batched for a moment. Brokers that are not connected to each other learn of
+changes through ``gossip.py``. The highest term wins, and a leader stays in the table until its successor is
+known, because some Kafka clients never use a partition again after one response without a leader
+(librdkafka#5430). Addresses are kept too, even across a restart of this broker (librdkafka#5511).
 """
 
 from __future__ import annotations
@@ -21,23 +21,26 @@ from raftlog.net.rpc import Addresses, Leads
 from raftlog.state.image import Topic
 
 _COLLECT_S: Final = 0.02
-"""News are sent together when the first of them is so old."""
+"""Leader changes are batched for this time before they are sent to other brokers."""
 _DELETED_MAX: Final = 10_000
-"""So many deleted topics are remembered. News of a topic come within seconds of its deletion."""
+"""The maximum number of deleted topics to remember. Late updates about a topic arrive within seconds of its
+deletion.
+"""
 
 
 class LeaderTable:
-    """What one broker knows.
+    """One broker's table of partition leaders and Kafka addresses.
 
     Args:
-        broker_id: of the broker.
-        broadcast: sends a message to all that are connected.
-        on_learned: called when ``kafka_addresses`` changed (to store them on disk).
+        broker_id: The id of this broker.
+        broadcast: Sends a message to all connected brokers.
+        on_learned: Called when ``kafka_addresses`` has changed, so that it can be stored on disk.
 
     Attributes:
-        kafka_addresses: broker id -> (host, port) at which Kafka clients reach it.
-        is_open: they reach this one.
-        revision: grows with each change of a leader or an address, and of what the broker's replicas know.
+        kafka_addresses: Maps a broker id to the (host, port) at which Kafka clients reach that broker.
+        is_open: True once this broker listens for Kafka clients.
+        revision: Increases whenever a leader or an address changes, or a local replica's view of its leader
+            does.
     """
 
     def __init__(
@@ -52,29 +55,40 @@ class LeaderTable:
         self._loop = asyncio.get_running_loop()
         self._leaders: dict[bytes, dict[int, tuple[int, int]]] = {}
         self._said_by: dict[int, int] = {}
-        """Broker id -> the incarnation that has said where Kafka clients reach it."""
+        """Maps a broker id to the incarnation (broker epoch) that reported its Kafka address."""
         self._detours: dict[bytes, dict[int, int]] = {}
-        """Topic id -> partition -> the broker to ask while its last known leader is in doubt."""
+        """Maps topic id and partition to a fallback broker, which gets the requests while the last known
+        leader is suspect.
+        """
         self._news: dict[bytes, dict[int, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._changed: dict[bytes, dict[int, int]] = {}
-        """Topic id -> partition -> the revision with which its replica here last changed, in this order."""
+        """Maps topic id and partition to the revision at which the local replica last changed, in order of
+        revision.
+        """
         self._existing: frozenset[bytes] = frozenset()
         self._deleted: dict[bytes, None] = {}
-        """Topics that were deleted last. Other brokers may still send news of them."""
+        """The most recently deleted topics. Other brokers may still send updates about them, which are
+        ignored.
+        """
 
     def find(self, topic_id: bytes, partition: int) -> tuple[int, int] | None:
-        """(term, broker id) of the partition's last known leader."""
+        """Return the (term, broker id) of the partition's last known leader, or None if none is known."""
         leaders = self._leaders.get(topic_id)
         return None if leaders is None else leaders.get(partition)
 
     def announced(self, topic: Topic, partition: int) -> tuple[int, int]:
-        """The same for Kafka clients. Before the first leader is known, it is the broker that will lead
-        unless it fails, with term -1: that one refuses requests until it leads, and clients repeat them."""
+        """Return the (term, broker id) of the leader to announce to Kafka clients.
+
+        Until the first leader is known, this is the preferred leader with term -1. That broker rejects
+        requests until it leads, and clients retry them.
+        """
         return self.find(topic.topic_id, partition) or (-1, topic.partitions[partition].replicas[0][1])
 
     def to_ask(self, topic_id: bytes, partition: int) -> int | None:
-        """The broker to which requests for the partition's leader should go; None: any with a replica."""
+        """Return the broker that should get requests for the partition's leader, or None if any broker with a
+        replica will do.
+        """
         detours = self._detours.get(topic_id)
         if detours and partition in detours:
             return detours[partition]
@@ -82,18 +96,21 @@ class LeaderTable:
         return None if known is None else known[1]
 
     def doubt(self, topic_id: bytes, partition: int, instead: int) -> None:
-        """The last known leader may lead no more: ask that broker until a leader is heard of. Kafka clients
-        are not told."""
+        """Route the partition's requests to the broker ``instead``, because the last known leader may no
+        longer lead.
+
+        This fallback lasts until a leader is reported. Kafka clients are not told about it.
+        """
         if topic_id not in self._deleted:
             self._detours.setdefault(topic_id, {})[partition] = instead
 
     def kafka_server(self, broker_id: int) -> str:
-        """A broker's address as Kafka clients take it; empty if it is not known."""
+        """Return a broker's Kafka address as "host:port", or an empty string if it is unknown."""
         host, port = self.kafka_addresses.get(broker_id, ("", 0))
         return "" if not host else f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     def learn(self, topic_id: bytes, partition: int, term: int, broker_id: int) -> None:
-        """That broker leads the partition in that term."""
+        """Record that ``broker_id`` leads the partition in ``term``, unless a newer leader is known."""
         if topic_id in self._deleted:
             return
         leaders = self._leaders.setdefault(topic_id, {})
@@ -110,8 +127,9 @@ class LeaderTable:
                 self._timer = self._loop.call_later(_COLLECT_S, self._send_news)
 
     def replica_changed(self, topic_id: bytes, partition: int) -> None:
-        """What this broker's own replica says of its leader has changed, perhaps to what others have told
-        before."""
+        """Record that the local replica's view of its leader has changed, even if the table already has that
+        leader from other brokers.
+        """
         self.revision += 1
         if topic_id in self._deleted:
             return
@@ -120,7 +138,7 @@ class LeaderTable:
         changed[partition] = self.revision
 
     def changed_since(self, topic_id: bytes, revision: int) -> list[int]:
-        """The topic's partitions whose replicas here have changed after that revision."""
+        """Return the topic's partitions whose local replicas have changed since ``revision``."""
         found = []
         for partition, changed in reversed(self._changed.get(topic_id, {}).items()):
             if changed <= revision:
@@ -134,8 +152,11 @@ class LeaderTable:
         self._broadcast(Addresses({}, self.kafka_addresses[self._broker_id], news))
 
     def open(self, address: tuple[str, int], remembered: Mapping[int, tuple[str, int]]) -> None:
-        """Kafka clients reach this broker at ``address`` from now on. The others were reached where its disk
-        remembers it, unless they have said something else since."""
+        """Announce that Kafka clients can now reach this broker at ``address``.
+
+        ``remembered`` holds the other brokers' addresses as stored on disk. They are used unless those
+        brokers have already reported newer ones.
+        """
         self.is_open = True
         self._learn_addresses({**remembered, **self.kafka_addresses, self._broker_id: address})
         self._broadcast(self.describe())
@@ -147,7 +168,9 @@ class LeaderTable:
             self._on_learned()
 
     def describe(self) -> Addresses:
-        """All that others need to know of this broker, and the addresses that it knows."""
+        """Return a message with this broker's Kafka address, the partitions that it leads, and the other
+        addresses that it knows.
+        """
         own = {
             topic_id: {index: term for index, (term, leader) in leaders.items() if leader == self._broker_id}
             for topic_id, leaders in self._leaders.items()
@@ -157,7 +180,7 @@ class LeaderTable:
         return Addresses({}, others.pop(self._broker_id), leads, others)
 
     def describe_others(self) -> dict[int, Leads]:
-        """All that other brokers have said of themselves."""
+        """Return the Kafka address and the led partitions of each other broker that has reported them."""
         found = {broker_id: self.relay(broker_id, {}) for broker_id in self._said_by}
         for topic_id, leaders in self._leaders.items() if found else ():
             for index, (term, leader) in leaders.items():
@@ -166,12 +189,13 @@ class LeaderTable:
         return found
 
     def relay(self, broker_id: int, leads: dict[bytes, dict[int, int]]) -> Leads:
-        """News that another broker has sent, for a third one."""
+        """Wrap an update from ``broker_id`` so that it can be relayed to a third broker."""
         return Leads(self._said_by[broker_id], self.kafka_addresses[broker_id], leads)
 
     def heard(self, broker_id: int, incarnation: int, message: Addresses) -> None:
-        """Another broker describes itself, or sends news."""
-        if message.kafka is not None:  # each broker itself knows best
+        """Handle another broker's full or incremental update about leaders and Kafka addresses."""
+        # Second-hand addresses only fill gaps, because each broker knows its own address best.
+        if message.kafka is not None:
             others = message.kafka_others
             self._learn_addresses({each: others[each] for each in others if each not in self.kafka_addresses})
             self._take(broker_id, Leads(incarnation, message.kafka, message.leads))
@@ -188,8 +212,11 @@ class LeaderTable:
                 self.learn(topic_id, partition, term, broker_id)
 
     def forget_deleted(self, topic_ids: Collection[bytes]) -> None:
-        """The metadata have these topics now. One that is missing was deleted if they had it before;
-        otherwise it is newer than they are."""
+        """Drop deleted topics, given the ids of the topics that are now in the metadata.
+
+        A topic that is not among them counts as deleted only if the metadata contained it before. Otherwise
+        it is newer than this broker's metadata.
+        """
         existing = frozenset(topic_ids)
         for topic_id in self._existing - existing:
             self._leaders.pop(topic_id, None)
@@ -201,6 +228,6 @@ class LeaderTable:
         self._existing = existing
 
     def close(self) -> None:
-        """Send nothing more."""
+        """Cancel the pending broadcast of leader changes."""
         if self._timer is not None:
             self._timer.cancel()

@@ -1,27 +1,29 @@
-"""Which brokers are alive, and which replicas have to be ticked.
+"""Tracks which brokers are alive, and ticks the replicas that are awake.
 
-A replica is ticked only while it is awake. A group with nothing to do becomes quiet (see
-``raftlog.raft.quiescence``) and leaves the tick set. Its members then rely on one small message per pair of
-brokers, sent every ``heartbeat_ms`` over the control connection: *this broker is alive, and all its replicas
-except these are in service*. So a thousand idle groups cost as much as one. ``contacts.py`` says which pairs
-these are, and which of them keep a slower pace: there a broker counts as heard until its next one is due.
+A group with nothing to do quiesces (see ``raftlog.raft.quiescence``) and leaves the *tick set*, the set of
+replicas whose timers run. Its members then rely on one small heartbeat per pair of brokers, sent every
+``heartbeat_ms`` over the control connection. The heartbeat says: *this broker is alive, and all its replicas
+are in service except the listed ones*. A thousand idle groups therefore cost as much as one. ``contacts.py``
+decides which pairs exchange heartbeats, and which of them use a lower rate. At a lower rate, a broker counts
+as heard from until its next heartbeat is due.
 
 ======================================== =====================================================================
-what is noticed                          what it does to quiet replicas
+event                                    effect on quiesced replicas
 ======================================== =====================================================================
-a broker not heard for an election       followers of its leaders start their election timers, counted from
-timeout                                  when it was last heard; leaders with members there check their quorum
-a broker heard in a new incarnation      the same
-a replica out of service on a peer       as if the connection to it were lost: its followers campaign early
-a connection lost                        see ``Replica.peer_down``
+a broker is silent for an election       followers of its leaders start their election timers, counted from
+timeout                                  its last message; leaders with members there check their quorum
+a broker has restarted                   the same
+a replica is out of service on a peer    as if the connection to it were lost: its followers campaign early
+a connection is lost                     see ``Replica.peer_down``
 ======================================== =====================================================================
 
-Members of an awake group rely on these heartbeats too. If a follower's election timer runs out while its
-leader's broker is heard, the leader is only slow, and the follower asks it instead of campaigning
-(``raftlog.raft.election``). So a broker that has much to do keeps its groups. One that hears
-nothing is not waited for.
+The members of an awake group rely on these heartbeats too. If a follower's election timer expires while its
+leader's broker is still heard from, the leader is merely slow, and the follower checks with it instead of
+campaigning (``raftlog.raft.election``). A busy broker therefore keeps leading its groups. Followers do not
+wait for a broker that sends heartbeats but receives nothing.
 
-A replica may be quiet only while all brokers that it relies on are heard. Otherwise it is woken at once.
+A replica may stay quiesced only while all brokers that it relies on are heard from. Otherwise it is woken
+immediately.
 """
 
 from __future__ import annotations
@@ -43,13 +45,17 @@ from raftlog.raft.types import Role
 from raftlog.storage.store import BrokerStore
 
 _TURN_S: Final = 0.01
-"""Replicas are ticked for so long. Then the loop reads what has come, and the others have to wait."""
+"""The time slice for ticking replicas. When it is used up, the event loop reads incoming messages before the
+remaining replicas are ticked.
+"""
 _TOLD_AT_ONCE: Final = 100
-"""So many brokers get an early heartbeat in one round, because another broker has gone or come."""
+"""The maximum number of brokers per round that get an early heartbeat because another broker has become
+unreachable or has come back.
+"""
 
 
 class _Heard:
-    """What another broker last said of itself."""
+    """The state of another broker, according to its latest heartbeats."""
 
     __slots__ = (
         "answered_ms",
@@ -73,29 +79,44 @@ class _Heard:
         self.pause_ms = 0
         self.is_transient = False
         self.silent = False
-        """The broker was not heard for an election timeout, and replicas that rely on it were woken."""
+        """True if the broker has not been heard from for an election timeout, and the replicas that rely on
+        it have been woken.
+        """
         self.retired: frozenset[int] = frozenset()
         self.full = False
         self.answered_ms = 0
-        """It has answered whatever this broker had sent by then, or never will."""
+        """Every message that this broker sent to the peer until this time has either been answered or never
+        will be.
+        """
         self.over_ms = 0
-        """It had dealt with all that came before this time, by its own clock."""
+        """The peer has fully handled everything that it received before this time, by its own clock."""
         self.asked: int | None = None
-        """``sent_ms`` of the first heartbeat to it that it has not answered."""
+        """The ``sent_ms`` of the oldest heartbeat to the peer that the peer has not acknowledged, or None if
+        there is none.
+        """
         self.deaf_ms = 0
-        """For how long it has dealt with what came, and that heartbeat was not among it."""
+        """How long the peer has been processing its input without acknowledging the heartbeat ``asked``. A
+        high value means that this broker's messages do not reach it.
+        """
         self.sent = 0
-        """What it sent up to this time, by its own clock, is answered."""
+        """This broker has answered everything that the peer sent up to this time, by the peer's clock."""
         self.unanswered: tuple[int, int] | None = None
-        """(when a heartbeat came, its ``sent_ms``): what came before is not all answered yet."""
+        """The (arrival time, ``sent_ms``) of a heartbeat from the peer, while this broker has not yet
+        answered everything that arrived before it.
+        """
 
     def until_ms(self, now_ms: int) -> int:
-        """Until when it counts as heard."""
+        """Return the time until which the peer counts as heard from, allowing for its lower heartbeat
+        rate.
+        """
         return min(now_ms, self.at_ms + self.pause_ms)
 
     def take(self, message: BrokerHeartbeat, step_ms: int) -> None:
-        """Take in how far the other broker has come. Of the time since its last heartbeat, ``step_ms`` count
-        at most: if it was held up, what came meanwhile still lies before it."""
+        """Record the processing progress that the peer reports in a heartbeat.
+
+        At most ``step_ms`` of the time since its last heartbeat is counted. If the peer was stalled, it has
+        yet to read the messages that arrived in the meantime.
+        """
         if self.asked is not None and message.answered_ms >= self.asked:
             self.asked = None
         self.deaf_ms = (
@@ -104,26 +125,29 @@ class _Heard:
         self.over_ms = message.sent_ms
 
     def answered_until(self, over_ms: int) -> int:
-        """This broker has dealt with all that came before ``over_ms``. Returns what to tell the other one."""
+        """Return the ``answered_ms`` to report to the peer, given that this broker has handled everything
+        received before ``over_ms``.
+        """
         if self.unanswered is not None and over_ms > self.unanswered[0]:
             self.sent, self.unanswered = self.unanswered[1], None
         return self.sent
 
 
 class BrokerLiveness:
-    """Ticks the replicas of one broker, exchanges heartbeats with other brokers, and wakes quiet replicas.
-    Nothing happens before :meth:`start`.
+    """Ticks a broker's replicas, exchanges heartbeats with other brokers, and wakes quiesced replicas.
+
+    Nothing happens until :meth:`start` is called.
 
     Args:
-        config: the broker's.
-        peers: its connections.
-        contacts: with whom it exchanges heartbeats.
-        store: its storage.
-        replicas: those that run, by replica id.
-        retired: ids of those among them that are out of service.
-        halted: ids of replicas that do not run because they need a newer release.
-        clock_s: a clock that advances within a turn of the loop.
-        is_transient: the broker's node may be taken away at any time.
+        config: The broker's configuration.
+        peers: The broker's connections.
+        contacts: The brokers with which it exchanges heartbeats.
+        store: The broker's storage.
+        replicas: The running replicas, by replica id.
+        retired: The ids of running replicas that are out of service.
+        halted: The ids of replicas that do not run because they need a newer release.
+        clock_s: A clock that advances even within one event loop iteration.
+        is_transient: Whether the broker's node may be preempted at any time.
     """
 
     def __init__(
@@ -151,9 +175,9 @@ class BrokerLiveness:
         self._silence_ms: Final = config.election_timeout_ms
         self._clock_s = clock_s
         self._awake: dict[Replica[Any], int] = {}
-        """The tick set: replica -> when it is ticked next."""
+        """The tick set, which maps each awake replica to the time of its next tick."""
         self._ticks: list[tuple[int, int, Replica[Any]]] = []
-        """A heap of these times. An entry whose time is not the one in ``_awake`` is obsolete."""
+        """A heap of the upcoming ticks. An entry is stale if its time differs from the one in ``_awake``."""
         self._sequence = 0
         self._heard: dict[int, _Heard] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -163,33 +187,39 @@ class BrokerLiveness:
         self._backlog: Backlog | None = None
         self._rounds: Final = self._silence_ms // self._heartbeat_ms
         self._every: Final = {rpc.OFTEN: 1, rpc.CALMLY: -(-self._rounds // 2), rpc.RARELY: self._rounds}
-        """Pace -> a broker gets a heartbeat in one of so many rounds."""
+        """Maps each heartbeat rate to the number of rounds between two heartbeats at that rate."""
         self._round = 0
         self._due: list[list[int]] = []
-        """For each round of an election timeout, who gets one."""
+        """For each heartbeat round within an election timeout, the brokers that get a heartbeat in that
+        round.
+        """
         self._revision = -1
-        """Of the contacts, when that was made."""
+        """The revision of the contacts from which the heartbeat schedule ``_due`` was built."""
         self._since_ms: dict[int, int] = {}
-        """Broker id -> since when it is a contact."""
+        """Maps a broker id to the time since which this broker has been exchanging heartbeats with it."""
         self._away: frozenset[int] | None = None
-        """What this broker says of others, as a voter."""
+        """The brokers that this one reports as unreachable in its heartbeats, or None if it is not a metadata
+        voter.
+        """
         self._untold: list[int] = []
-        """Contacts that have not heard that yet."""
+        """The brokers that have not yet been sent the latest set of unreachable brokers."""
 
     @property
     def awake(self) -> int:
-        """Replicas in the tick set."""
+        """The number of replicas that are being ticked."""
         return len(self._awake)
 
     # -- time ------------------------------------------------------------------------------------------------
 
     def start(self, backlog: Backlog) -> None:
-        """Begin to tick and to send heartbeats, which say how far the broker has come."""
+        """Start ticking replicas and sending heartbeats. The heartbeats report the progress that ``backlog``
+        measures.
+        """
         self._backlog = backlog
         self._tick()
 
     def close(self) -> None:
-        """Stop."""
+        """Stop ticking replicas and sending heartbeats."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -202,8 +232,8 @@ class BrokerLiveness:
         try:
             late_ms = now - self._due_ms
             if late_ms > self._heartbeat_ms:
-                # The event loop stalled, and heartbeats received meanwhile are still unread: do not count the
-                # stall as silence.
+                # The event loop stalled, and the heartbeats that arrived in the meantime are still unread. Do
+                # not count the stall as silence.
                 for heard in self._heard.values():
                     heard.at_ms = min(now, heard.at_ms + late_ms)
             if now >= self._heartbeat_due_ms:
@@ -213,7 +243,7 @@ class BrokerLiveness:
             self._schedule(now)
 
     def _tick_replicas(self, now_ms: int) -> None:
-        """Tick the replicas that are due, for one turn."""
+        """Tick the replicas that are due, for at most one time slice."""
         ticks, awake = self._ticks, self._awake
         end = self._clock_s() + _TURN_S
         while ticks and ticks[0][0] <= now_ms and self._clock_s() < end:
@@ -232,7 +262,7 @@ class BrokerLiveness:
 
     def _tick_at(self, replica: Replica[Any], at_ms: int) -> None:
         self._awake[replica] = at_ms
-        if at_ms < NEVER:  # such an entry would stay in the heap, and keep the replica alive
+        if at_ms < NEVER:  # An entry that is never due would stay in the heap and keep the replica in memory.
             self._sequence += 1
             heapq.heappush(self._ticks, (at_ms, self._sequence, replica))
 
@@ -248,18 +278,20 @@ class BrokerLiveness:
     # -- the tick set ----------------------------------------------------------------------------------------
 
     def start_ticking(self, replica: Replica[Any]) -> None:
-        """Tick this replica, which is awake."""
+        """Start ticking a replica that is awake."""
         if replica not in self._awake:
             self._tick_before(replica, replica.next_tick_ms(self._now_ms()))
 
     def _tick_before(self, replica: Replica[Any], at_ms: int) -> None:
-        """Tick a replica at that time, which may come before the timer's."""
+        """Schedule a replica's next tick for ``at_ms``, and move the timer forward if that is earlier than
+        planned.
+        """
         self._tick_at(replica, at_ms)
         if at_ms < self._due_ms:
             self._schedule(self._now_ms())
 
     def update_tick_set(self, replica: Replica[Any]) -> None:
-        """The replica was processed, which may have woken it or let it become quiet."""
+        """Update a replica's tick schedule after it was processed, which may have woken or quiesced it."""
         node = replica.node
         if not node.quiet:
             at_ms = self._awake.get(replica)
@@ -276,7 +308,7 @@ class BrokerLiveness:
                 self._tick_before(replica, node.deadline_ms)
 
     def _tick_quiet(self, replica: Replica[Any]) -> None:
-        """A quiet replica is ticked only if its group's configuration or leader has yet to change."""
+        """Keep ticking a quiesced replica only if its group's configuration or leader still has to change."""
         at_ms = replica.reconfiguration.next_ms(self._now_ms())
         if at_ms < NEVER:
             if self._awake.get(replica) != at_ms:
@@ -285,7 +317,7 @@ class BrokerLiveness:
             self._awake.pop(replica, None)
 
     def wake_if_busy(self, replica: Replica[Any]) -> None:
-        """Wake a quiet replica that has got work as a leader."""
+        """Wake a quiesced replica if it has work to do as a leader."""
         if replica.node.quiet:
             if replica.keeps_awake:
                 self._wake(replica, self._now_ms())
@@ -310,7 +342,8 @@ class BrokerLiveness:
         if contacts.revision != self._revision:
             self._contacts_changed(now_ms)
         if contacts.unreached != self._away:
-            # Those that come back should be known at once, for which one voter is enough.
+            # All brokers should learn immediately when one comes back. It is enough that one voter, the hub,
+            # tells them.
             self._away, self._untold = contacts.unreached, sorted(contacts.paces) if contacts.is_hub else []
         self._round = (self._round + 1) % self._rounds
         due = self._due[self._round]
@@ -339,7 +372,9 @@ class BrokerLiveness:
                 due.append(broker_id)
 
     def greet(self, broker_id: int) -> None:
-        """A connection is up: if it leads to a contact, say at once what this broker needs of it."""
+        """Send a heartbeat immediately to a contact that has just connected, to tell it which heartbeat rate
+        this broker needs.
+        """
         if broker_id in self._contacts.paces:
             self._send_to((broker_id,), self._now_ms())
 
@@ -369,7 +404,7 @@ class BrokerLiveness:
             self._peers.tell(broker_id, heartbeat)
 
     def heartbeat_received(self, broker_id: int, incarnation: int, message: BrokerHeartbeat) -> None:
-        """A heartbeat came from another broker."""
+        """Handle a heartbeat from another broker."""
         now = self._now_ms()
         heard = self._heard.get(broker_id)
         is_first = heard is None or heard.silent or incarnation > heard.incarnation
@@ -383,11 +418,13 @@ class BrokerLiveness:
         heard.full = message.full
         heard.is_transient = message.is_transient
         heard.take(message, 2 * self._heartbeat_ms)
-        # A broker of an older release does not say how far it has come. A deaf one will never answer.
+        # A broker of an older release does not report its progress, and a broker that does not receive this
+        # one's messages will never respond.
         may_answer = message.sent_ms and heard.deaf_ms < 2 * self._silence_ms
         answered_ms = message.answered_ms if may_answer else now - self._silence_ms
         if message.pause_ms:
-            # Before its connection was up, it could send no answer. At this pace it would say that late.
+            # The peer could not respond before its connection was up. At its lower heartbeat rate it would
+            # report that late, so assume it.
             answered_ms = now if is_first else max(answered_ms, heard.answered_ms)
         heard.answered_ms, heard.pause_ms = answered_ms, message.pause_ms
         if heard.unanswered is None:
@@ -402,49 +439,63 @@ class BrokerLiveness:
             self._members_back(before - retired, now)
 
     def message_came(self, broker_id: int) -> None:
-        """Raft messages came from another broker: it is alive, even if its heartbeat is still unread behind
-        thousands of them."""
+        """Record that Raft messages arrived from another broker.
+
+        They prove that the broker is alive, even if its heartbeat is still unread behind thousands of them.
+        """
         heard = self._heard.get(broker_id)
         if heard is not None:
             heard.at_ms = self._now_ms()
 
     def heard_ms(self, broker_id: int, replica_id: int) -> int:
-        """When another broker was last heard; 0: not lately, or it is disconnected, or that replica is out of
-        service there."""
+        """Return when another broker was last heard from.
+
+        Returns 0 if that was not recently, if the broker is disconnected, or if the replica is out of service
+        there.
+        """
         heard = self._heard.get(broker_id)
         if heard is None or heard.silent or replica_id in heard.retired or not self._peers.is_up(broker_id):
             return 0
         return heard.until_ms(self._now_ms()) if heard.pause_ms else heard.at_ms
 
     def last_heard_ms(self, broker_id: int) -> int:
-        """When another broker was last heard, however long ago, but not before this one began to listen."""
+        """Return when another broker was last heard from, however long ago.
+
+        The result is never earlier than when this broker started to expect heartbeats from it.
+        """
         heard = self._heard.get(broker_id)
         return max(self._since_ms.get(broker_id, self._now_ms()), 0 if heard is None else heard.at_ms)
 
     def is_transient(self, broker_id: int) -> bool:
-        """Whether a broker, or this one, has said that its node may be taken away at any time."""
+        """Return whether a broker, which may be this one, has reported that its node may be preempted at any
+        time.
+        """
         if broker_id == self._peers.local.broker_id:
             return self._is_transient
         heard = self._heard.get(broker_id)
         return heard is not None and heard.is_transient
 
     def answered_ms(self, broker_id: int) -> int:
-        """Whatever was sent to another broker by then is answered, or never will be."""
+        """Return a time such that every message sent to the broker until then has either been answered or
+        never will be.
+        """
         heard = self._heard.get(broker_id)
         return 0 if heard is None else heard.answered_ms
 
     def is_heard(self, broker_id: int) -> bool:
-        """Whether another broker was heard within about the last election timeout."""
+        """Return whether another broker was heard from within roughly the last election timeout."""
         heard = self._heard.get(broker_id)
         return heard is not None and not heard.silent
 
     def has_room(self, broker_id: int) -> bool:
-        """Whether another broker is heard, and does not say that its device is full."""
+        """Return whether another broker is being heard from and has not reported a full device."""
         heard = self._heard.get(broker_id)
         return heard is not None and not heard.silent and not heard.full
 
     def _wake_reliant(self, broker_id: int, now_ms: int) -> None:
-        """Wake the replicas that rely on that broker, so that they notice what has become of it."""
+        """Wake the replicas that rely on the given broker, so that they notice that it has gone silent or
+        restarted.
+        """
         for replica in self._replicas.values():
             if any(replica.hosts.get(member) == broker_id for member in _relies_on(replica)):
                 self._wake(replica, now_ms)
@@ -474,20 +525,25 @@ class BrokerLiveness:
                     replica.host.mark(replica)
 
     def can_reach(self, broker_id: int, replica_id: int) -> bool:
-        """Whether that broker is connected, and does not say that the replica is out of service there."""
+        """Return whether the broker is connected and has not reported the replica as out of service."""
         heard = self._heard.get(broker_id)
         return self._peers.is_up(broker_id) and (heard is None or replica_id not in heard.retired)
 
     def refresh_lease(self, replica: Replica[Any]) -> None:
-        """A replica is asked for its vote. Its lease lasts as long as its leader's broker is heard."""
+        """Refresh a replica's leader lease before it handles a vote request.
+
+        The lease lasts as long as the leader's broker is heard from.
+        """
         leader = replica.node.leader
         if leader:
             replica.node.leader_heard(self.heard_ms(replica.hosts.get(leader, -1), leader))
 
 
 def _relies_on(replica: Replica[Any]) -> Iterable[int]:
-    """The members whose brokers must be alive while this replica is quiet: a leader relies on all that it can
-    reach, a follower on its leader."""
+    """Return the members whose brokers must be alive while this replica is quiesced.
+
+    A leader relies on all connected members, and a follower relies on its leader.
+    """
     node = replica.node
     if node.role is Role.LEADER:
         return [member for member, progress in node.progress.items() if progress.connected]

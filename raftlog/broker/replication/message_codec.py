@@ -1,10 +1,12 @@
-"""Raft messages on the wire: many messages of many groups in one frame between two brokers.
+"""Encodes Raft messages for the wire. One network frame between two brokers carries many messages of many
+groups.
 
-A message travels as a msgpack array that begins with its tag. The entries of an AppendRequest travel in the
-payload instead: their frames, one after another, are the same bytes that the journal and the segments hold.
-Large entries are views of the buffer that the receiver got from the socket, and others are copied from it.
+A message is encoded as a msgpack array that begins with its tag. The entries of an AppendRequest go into the
+payload instead, one after another, as the same bytes that the journal (WAL) and the segments hold. On the
+receiving side, large entries are views of the socket buffer, and small ones are copied out of it.
 
-What a peer sends is checked here, types included, so the core only ever sees well-formed messages.
+Everything that a peer sends is validated here, including types, so the Raft core only ever sees well-formed
+messages.
 """
 
 from __future__ import annotations
@@ -21,7 +23,9 @@ from raftlog.record.frame import Buffer, split_frames
 
 _APPEND: Final = 3
 _VIEWED_BYTES_MIN: Final = 4096
-"""If entries are smaller, a view takes too much memory beside them, and a copy hardly any time."""
+"""Entries smaller than this on average are copied. A memoryview would take too much memory relative to their
+size, and copying them takes hardly any time.
+"""
 
 
 class _AppendRow(msgspec.Struct, frozen=True, array_like=True, tag_field="t", tag=_APPEND):
@@ -37,7 +41,9 @@ class _AppendRow(msgspec.Struct, frozen=True, array_like=True, tag_field="t", ta
 
 
 class _Rows(msgspec.Struct, array_like=True):
-    """All messages of a frame. This is a struct because msgspec analyses other types anew at every call."""
+    """All messages of one network frame. This is a struct because msgspec re-analyses other types on every
+    call.
+    """
 
     rows: list[
         _AppendRow
@@ -55,7 +61,7 @@ class _Rows(msgspec.Struct, array_like=True):
 
 
 def encode_messages(messages: Sequence[t.Message]) -> tuple[RaftMessages, list[Buffer]]:
-    """One frame's header and payload buffers (none of them copied)."""
+    """Encode messages as the header and payload buffers of one network frame, without copying the entries."""
     rows: list[Any] = []
     lengths: list[int] = []
     buffers: list[Buffer] = []
@@ -84,11 +90,11 @@ def encode_messages(messages: Sequence[t.Message]) -> tuple[RaftMessages, list[B
 
 
 def decode_messages(frame: RaftMessages, payload: memoryview) -> list[t.Message]:
-    """The messages of one frame.
+    """Decode the Raft messages in one network frame.
 
     Raises:
-        ProtocolError: an unknown tag, fields of wrong types, lengths that do not add up to the payload, or an
-            entry that does not check.
+        ProtocolError: A tag is unknown, a field has the wrong type, the lengths do not add up to the payload,
+            or an entry fails its checksum.
     """
     lengths = frame.lengths
     if sum(lengths) != len(payload) or (lengths and min(lengths) < 0):
@@ -118,7 +124,7 @@ def _append_request(head: _AppendRow, frames: memoryview) -> t.AppendRequest:
         found = split_frames(frames)
         if len(frames) >= _VIEWED_BYTES_MIN * len(found) and 4 * len(frames) >= 3 * len(received):
             entries = tuple([t.Entry(*fields) for fields in found])
-        else:  # a view would keep all that was received in memory
+        else:  # Copy the entries, because a view would keep the whole receive buffer in memory.
             entries = tuple(
                 [
                     t.Entry(index, term, kind, time_ms, prev_crc, crc, bytes(frame))

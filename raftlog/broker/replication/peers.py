@@ -1,16 +1,17 @@
-"""Connections from this broker to others, and the addresses of all brokers.
+"""Manages the connections from this broker to others, and the addresses of all brokers.
 
-Two connections lead to each peer: *control* for heartbeats, votes and everything small and urgent, *bulk* for
-entries and their acknowledgements, so that a large frame cannot delay a heartbeat. Each broker of a pair
-opens its own two, and sends its Raft messages, responses included, only on those. A message for a peer that
-cannot be reached is dropped, because Raft repeats what matters.
+There are two connections to each peer, so that a large frame cannot delay a heartbeat. The *control*
+connection carries heartbeats, votes and everything else that is small and urgent. The *bulk* connection
+carries entries and their acknowledgements. Each broker of a pair opens its own two connections, and sends its
+Raft messages, including responses, only on those. A message for an unreachable peer is dropped, because Raft
+resends what matters.
 
-Connections to a broker's contacts are kept (``contacts.py``). Others are opened when something is to be sent,
+Connections to a broker's contacts are kept open (``contacts.py``). Other connections are opened on demand,
 and closed after a minute without use.
 
-Addresses are soft state: broker id -> (incarnation, host, port), where the highest incarnation wins. They are
-given by whoever starts the brokers, exchanged in handshakes and passed on (``gossip.py``), and remembered on
-disk.
+Addresses are soft state that maps a broker id to (incarnation, host, port). The highest incarnation (broker
+epoch) wins. Addresses are supplied by the process that starts the brokers, exchanged in handshakes, relayed
+(``gossip.py``), and stored on disk.
 """
 
 from __future__ import annotations
@@ -35,25 +36,34 @@ from raftlog.record.frame import Buffer
 logger = logging.getLogger("raftlog.broker")
 
 Address = tuple[int, str, int]
-"""(incarnation, host, port)."""
+"""A broker's (incarnation, host, port). The incarnation is the broker's epoch, which increases with each
+start.
+"""
 
 _DIAL_TIMEOUT_S: Final = 3.0
 _BACKOFF_MIN_S: Final = 0.02
 _BACKOFF_MAX_S: Final = 0.5
 _BACKOFF_REFUSED_S: Final = 4.0
-"""Where no process listens. The next one there connects by itself, or is heard of."""
+"""The maximum backoff after "connection refused". It can be long, because a restarted broker connects to this
+one by itself, or its new address arrives by gossip.
+"""
 _UNUSED_S: Final = 60.0
-"""Longer than any request waits for its answer."""
+"""An on-demand connection is closed after being unused for this time, which is longer than any request waits
+for its response.
+"""
 _LINKS_AT_ONCE: Final = 64
-"""After sending to so many brokers, which takes a few milliseconds, the event loop does other things."""
+"""The number of brokers to send to before yielding to the event loop. Sending to them takes a few
+milliseconds.
+"""
 _FRAME_BYTES: Final = 8 * 1024 * 1024
-"""Limit of the entries in one frame, unless a single message has more. A peer refuses frames above
-``FRAME_BYTES_MAX``, and when it comes back many groups may have much for it at once."""
+"""The maximum size of the entries in one network frame, unless a single message is larger. A peer rejects
+frames above ``FRAME_BYTES_MAX``, and many groups may have a large backlog for it when it comes back.
+"""
 _BULK: Final = frozenset({AppendRequest, AppendResponse, InstallSnapshot})
 
 
 class _Link:
-    """The two connections to one peer. One task opens them again whenever they break."""
+    """The control and bulk connections to one peer. A single task reopens them whenever they break."""
 
     __slots__ = (
         "broker_id",
@@ -72,38 +82,39 @@ class _Link:
     def __init__(self, broker_id: int) -> None:
         self.broker_id = broker_id
         self.incarnation = -1
-        """The peer's incarnation when it was last connected."""
+        """The peer's incarnation (broker epoch) when it was last connected."""
         self.control: RpcConnection | None = None
         self.bulk: RpcConnection | None = None
         self.control_out: list[Message] = []
         self.bulk_out: list[Message] = []
         self.told: list[OneWay] = []
         self.tried = asyncio.Event()
-        """The first attempt to connect is over."""
+        """Set once the first connection attempt has finished, whether it succeeded or not."""
         self.is_changing = False
-        """The connections were closed to be opened again with TLS."""
+        """True if the connections were closed on purpose, to be reopened with TLS."""
         self.nudge = asyncio.Event()
         self.task: asyncio.Task[None] | None = None
 
 
 class Peers:
-    """The connections of one broker to others.
+    """The connections from one broker to the others.
 
     Args:
-        runtime: network and randomness.
-        local: who this broker is; its ``address`` is set by the time of :meth:`start`.
-        secret: the cluster's.
-        on_up: called when both connections to a broker are open, with its incarnation if that is another one
-            than the last time (else None).
-        on_down: called when one of them broke.
-        on_learned: called when ``addresses`` changed (to store them on disk).
-        on_replaced: called when a peer says that this broker must stop: a newer incarnation of it runs, or it
-            was removed from the cluster.
-        uses_tls: begin with TLS.
+        runtime: Provides the network and randomness.
+        local: This broker's identity. Its ``address`` must be set before connections are opened.
+        secret: The cluster's secret.
+        on_up: Called when both connections to a broker are open. It gets the broker id, and the broker's
+            incarnation if that has changed since the last connection (otherwise None).
+        on_down: Called when one of the connections to a broker has broken.
+        on_learned: Called when ``addresses`` has changed, so that it can be stored on disk.
+        on_replaced: Called when a peer reports that this broker must stop, because a newer incarnation of it
+            is running or it was removed from the cluster.
+        uses_tls: Whether to use TLS from the start.
 
     Attributes:
-        addresses: where each known broker is, this one included.
-        revision: grows when :meth:`is_up` or :meth:`is_down` may have changed for some broker.
+        addresses: The address of each known broker, including this one.
+        revision: Increases when the result of :meth:`is_up` or :meth:`is_down` may have changed for some
+            broker.
     """
 
     def __init__(
@@ -129,7 +140,7 @@ class Peers:
         self._waiting: dict[_Link, None] = {}
         self._kept: set[int] = set()
         self._used_s: dict[int, float] = {}
-        """Broker id -> when its link was last used, for those that are not kept."""
+        """Maps a broker id to when its connections were last used. Only on-demand connections are listed."""
         self._is_flush_due = False
         self._gone: set[int] = set()
         self._closed = False
@@ -139,7 +150,7 @@ class Peers:
     # -- addresses -------------------------------------------------------------------------------------------
 
     def learn(self, addresses: Mapping[int, Address]) -> dict[int, Address]:
-        """Take over addresses that are newer than the known ones, and return these."""
+        """Store the addresses that are newer than the known ones, and return them."""
         known = self.addresses.get
         news = {
             broker_id: address
@@ -162,9 +173,10 @@ class Peers:
         return broker_id != self.local.broker_id and address[0] > known[0]
 
     def forget(self, broker_id: int) -> bool:
-        """Disconnect a broker that was removed from the cluster, and ignore its address from now on.
+        """Disconnect from a broker that was removed from the cluster, and ignore its address from now on.
 
-        Returns False if that is done already."""
+        Returns False if this was already done.
+        """
         if broker_id in self._gone:
             return False
         self._gone.add(broker_id)
@@ -176,33 +188,35 @@ class Peers:
     # -- links -----------------------------------------------------------------------------------------------
 
     def keep(self, broker_id: int) -> None:
-        """Stay connected to that broker, as soon as its address is known."""
+        """Connect to the broker as soon as its address is known, and stay connected."""
         self._kept.add(broker_id)
         self._used_s.pop(broker_id, None)
         if broker_id not in self._links:
             self._dial(broker_id)
 
     def release(self, broker_id: int) -> None:
-        """Stay connected to that broker only while there is something to send."""
+        """Stop keeping the connections to the broker open. They are closed once they have been unused for a
+        while.
+        """
         self._kept.discard(broker_id)
         if broker_id in self._links:
             self.visit(broker_id)
 
     def visit(self, broker_id: int) -> None:
-        """Connect to that broker for a while, if its address is known."""
+        """Connect to the broker temporarily, if its address is known."""
         if broker_id not in self._links:
             self._dial(broker_id)
         if broker_id not in self._kept and broker_id in self._links:
             self._used_s[broker_id] = asyncio.get_running_loop().time()
 
     def close_unused(self) -> None:
-        """Close the connections that are not kept, and were not used for a while."""
+        """Close the on-demand connections that have not been used for a while."""
         before_s = asyncio.get_running_loop().time() - _UNUSED_S
         for broker_id in [each for each, used_s in self._used_s.items() if used_s < before_s]:
             self._drop(broker_id)
 
     def _drop(self, broker_id: int) -> bool:
-        """End a link. Returns False if there is none."""
+        """Close and forget the connections to a broker. Returns False if there were none."""
         self.revision += 1
         self._used_s.pop(broker_id, None)
         link = self._links.pop(broker_id, None)
@@ -214,29 +228,34 @@ class Peers:
         return True
 
     def connect_now(self, broker_id: int) -> None:
-        """Connect to that broker without waiting for the back-off: it has just connected to this one."""
+        """Skip the reconnect backoff for a broker that has just connected to this one."""
         link = self._links.get(broker_id)
         if link is not None:
             link.nudge.set()
 
     def is_up(self, broker_id: int) -> bool:
-        """Whether both connections to that broker are open (always true for this broker itself)."""
+        """Return whether both connections to the broker are open. This is always true for this broker
+        itself.
+        """
         if broker_id == self.local.broker_id:
             return True
         link = self._links.get(broker_id)
         return link is not None and link.bulk is not None
 
     def is_down(self, broker_id: int) -> bool:
-        """Whether this broker has tried to connect to that one, or has no address to try, and is not
-        connected."""
+        """Return whether the broker is known to be unreachable: connecting to it has failed, or its address
+        is unknown.
+        """
         link = self._links.get(broker_id)
         if link is None:
             return broker_id not in self.addresses
         return link.bulk is None and link.tried.is_set()
 
     async def connect(self, broker_id: int, timeout: float, *, bulk: bool = False) -> RpcConnection:
-        """:meth:`connection`, also to a broker that is no contact. Waits only for the first attempt to open
-        it, and no longer than ``timeout`` seconds."""
+        """Return a connection like :meth:`connection`, but open it on demand if necessary.
+
+        This waits only for the first connection attempt, and for at most ``timeout`` seconds.
+        """
         self.visit(broker_id)
         link = self._links.get(broker_id)
         if link is not None and not link.tried.is_set():
@@ -246,10 +265,11 @@ class Peers:
         return self.connection(broker_id, bulk=bulk)
 
     def connection(self, broker_id: int, *, bulk: bool = False) -> RpcConnection:
-        """The control connection, for requests; the ``bulk`` one for those with large answers.
+        """Return the control connection to a broker, or the bulk connection if ``bulk`` is set (for large
+        messages).
 
         Raises:
-            ConnectionLost: it is down.
+            ConnectionLost: The connection is down.
         """
         link = self._links.get(broker_id)
         connection = None if link is None else link.bulk if bulk else link.control
@@ -260,7 +280,9 @@ class Peers:
     # -- messages --------------------------------------------------------------------------------------------
 
     def send(self, broker_id: int, message: Message) -> None:
-        """Queue a message; it leaves with the next :meth:`flush`."""
+        """Queue a Raft message for the next :meth:`flush`. The message is dropped if the broker is not
+        connected.
+        """
         link = self._links.get(broker_id)
         if link is None or link.bulk is None:
             self.visit(broker_id)
@@ -273,7 +295,7 @@ class Peers:
         self.tell_all(self._links, message)
 
     def tell_all(self, broker_ids: Iterable[int], message: OneWay) -> None:
-        """Send a small message to these peers, on the control connection."""
+        """Send a small message to the given peers on their control connections."""
         for broker_id in sorted(broker_ids):
             link = self._links.get(broker_id)
             if link is not None and link.control is not None:
@@ -282,7 +304,9 @@ class Peers:
         self.flush()
 
     def tell(self, broker_id: int, message: OneWay) -> None:
-        """Send a small message to one peer at once, on the control connection, after all that is queued."""
+        """Send a small message to one peer immediately on the control connection, after flushing what is
+        queued for it.
+        """
         link = self._links.get(broker_id)
         if link is not None:
             if link in self._waiting:
@@ -291,8 +315,10 @@ class Peers:
             _send(link.control, message)
 
     def flush(self) -> None:
-        """Send queued messages: one frame per connection, or a few if there is much. If they are for very
-        many brokers, later turns of the loop send the rest."""
+        """Send the queued messages, in one frame per connection unless they are too large for that.
+
+        If there are messages for very many brokers, later event loop iterations send the rest.
+        """
         waiting = self._waiting
         if len(waiting) > _LINKS_AT_ONCE:
             self._flush_some()
@@ -326,11 +352,13 @@ class Peers:
         else:
             link.nudge.set()
             if link.control is not None and link.incarnation < self.addresses[broker_id][0]:
-                link.control.close()  # the process at the other end has been replaced
+                link.control.close()  # The process at the other end has been replaced by a newer one.
 
     def use_tls(self) -> None:
-        """Connect with TLS from now on, also to the brokers that are connected without it. ``on_down`` is
-        called only if that fails, so that no leader is replaced for it."""
+        """Use TLS from now on, and reopen existing plaintext connections with it.
+
+        ``on_down`` is called only if reconnecting fails, so that the switch causes no leader elections.
+        """
         self._dialer.uses_tls = True
         for link in self._links.values():
             for connection in (link.control, link.bulk):
@@ -350,7 +378,7 @@ class Peers:
                 self._on_replaced(error)
                 return
             except (RaftlogError, ValueError, OverflowError) as error:
-                # ValueError, OverflowError: the address that was learned cannot exist
+                # ValueError and OverflowError mean that the stored address is invalid.
                 logger.debug(
                     "broker %d cannot reach broker %d: %s", self.local.broker_id, link.broker_id, error
                 )
@@ -399,7 +427,7 @@ class Peers:
             if bulk.peer.incarnation != control.peer.incarnation:
                 bulk.close()
                 raise ConnectionLost(f"broker {broker_id} was started anew between the two connections")
-        except BaseException:  # also when cancelled: one connection alone is of no use
+        except BaseException:  # This includes cancellation, because one connection alone is of no use.
             control.close()
             raise
         return control, bulk

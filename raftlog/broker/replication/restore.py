@@ -1,5 +1,6 @@
-"""Restores a replica's state machine after a restart, from its newest snapshot and the committed log above
-it."""
+"""Restores a replica's state machine after a restart, from its newest snapshot and the committed entries
+after it.
+"""
 
 from __future__ import annotations
 
@@ -16,26 +17,30 @@ from raftlog.state.partition import PartitionState
 from raftlog.storage.replica_log import ReplicaLog
 
 _CHUNK_BYTES: Final = 1 << 20
-"""The log is read in chunks of this size, which fit into the processor's cache."""
+"""The log is replayed in chunks of this size, which fit into the CPU cache."""
 
 
 async def restore_replica(log: ReplicaLog, kind: type[M]) -> tuple[M, RecoveredLog]:
-    """The state machine of a recovered log, and what the core begins with."""
+    """Rebuild the state machine of a recovered log, and return it with the initial state for the Raft
+    core.
+    """
     machine = kind.restore(log.snapshot.data) if log.snapshot is not None else kind()
     return machine, await recover(log, machine)
 
 
 async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
-    """Apply the entries above the machine's snapshot that are known to be committed, except those that nobody
-    has any more. At the ends of segments the state is saved, as in normal operation, because the log can only
-    be dropped up to there.
+    """Replay the entries after the machine's snapshot that are known to be committed, skipping those that are
+    permanently lost.
+
+    As in normal operation, snapshots are saved at the ends of segments, because the log can only be dropped
+    up to such a snapshot.
 
     Args:
-        log: as storage recovered it.
-        machine: restored from ``log.snapshot``, or new when there is none.
+        log: The log, as storage recovered it.
+        machine: The state machine, restored from ``log.snapshot``, or new if there is no snapshot.
 
     Returns:
-        What the core begins with.
+        The initial state for the Raft core.
     """
     found, confs = log.recovered, ConfStack(log.recovered.confs)
     applied = log.snapshot.index if log.snapshot is not None else found.first_index - 1
@@ -56,11 +61,13 @@ async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
             else:
                 machine.apply(entry)
             applied = entry.index
-            if log.snapshot_due(entry) and log.is_segment_end(applied):  # elsewhere the next entry asks again
+            # In the middle of a segment, the snapshot stays due until a later entry.
+            if log.snapshot_due(entry) and log.is_segment_end(applied):
                 conf = confs.at(applied)
                 log.save_snapshot(Snapshot(applied, entry.term, entry.crc, conf, machine.snapshot()))
     last = log.last_in_memory(applied)
-    if is_behind_loss and last is not None:  # the archive needs no entries below it
+    # With this snapshot, the archive does not need the lost entries below it.
+    if is_behind_loss and last is not None:
         log.save_snapshot(Snapshot(applied, last.term, last.crc, confs.at(applied), machine.snapshot()))
     log.set_committed(applied)
     return RecoveredLog(
@@ -81,8 +88,9 @@ async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
 
 
 def _apply_behind_loss(machine: StateMachine, entry: Entry) -> None:
-    """Apply an entry behind lost ones, from which it may have followed. If it cannot be applied, it has no
-    effect."""
+    """Apply an entry that comes after lost entries, on which it may depend. If it cannot be applied, it is
+    skipped.
+    """
     if isinstance(machine, PartitionState):
         machine.apply_behind_loss(entry)
         return

@@ -1,4 +1,6 @@
-"""Answers that wait until the archive has what they are about (topics with ``flush="archive"``)."""
+"""Delays responses until the data that they acknowledge is in the archive (for topics with
+``flush="archive"``).
+"""
 
 from __future__ import annotations
 
@@ -10,20 +12,22 @@ from typing import Any, Final, TypeAlias
 from raftlog.errors import RaftlogError, RequestTimeout
 
 Answer: TypeAlias = Callable[[Any, RaftlogError | None], None]
-"""Called with a result, or with an error."""
+"""A callback that receives either a result or an error."""
 
 WAIT_S: Final = 7.0
-"""Clients that hear nothing for ten seconds connect again, and send all again. What they sent before counted
-among the unanswered bytes of the broker until there is a cut, and would stop all of its clients some day. So
-they are told earlier to ask again."""
+"""How long a response waits for the archive before the client is told to retry. Clients that get no response
+for ten seconds reconnect and resend everything. Their earlier requests would count against the broker's
+budget of unanswered bytes until the next archive cut, and would eventually block all its clients. This
+timeout is shorter, to prevent that.
+"""
 
 
 class SavedAnswers:
-    """The answers of one leader that wait for a cut.
+    """Holds one leader's responses that are waiting for an archive cut (cluster snapshot).
 
     Args:
-        applied_index: of the log entry that was applied last.
-        want_cut: asks for a cut soon.
+        applied_index: Returns the index of the last applied entry.
+        want_cut: Requests a cut soon.
     """
 
     def __init__(self, applied_index: Callable[[], int], want_cut: Callable[[], None]) -> None:
@@ -32,12 +36,15 @@ class SavedAnswers:
         self._waiting: deque[tuple[int, float, Answer, Any]] = deque()
 
     def __bool__(self) -> bool:
-        """Whether somebody waits."""
+        """Return whether any response is waiting."""
         return bool(self._waiting)
 
     def after_cut(self, done: Answer) -> Answer:
-        """Let an answer wait for a cut with all that is applied when it would leave. An error leaves at
-        once."""
+        """Wrap ``done`` so that a successful result is delayed until an archive cut contains everything
+        applied by then.
+
+        Errors are passed on immediately.
+        """
 
         def settle(result: Any, error: RaftlogError | None) -> None:
             if error is not None:
@@ -50,21 +57,23 @@ class SavedAnswers:
         return settle
 
     def saved(self, index: int) -> None:
-        """The archive has all log entries up to this one."""
+        """Release the responses that are covered now that the archive has all entries up to ``index``."""
         waiting = self._waiting
         while waiting and waiting[0][0] <= index:
             _, _, done, result = waiting.popleft()
             done(result, None)
 
     def expire(self) -> None:
-        """Let those ask again who have waited for long."""
+        """Fail the responses that have waited too long, so that their clients retry."""
         waiting, now_s = self._waiting, asyncio.get_running_loop().time()
         while waiting and waiting[0][1] <= now_s:
             _, _, done, _ = waiting.popleft()
             done(None, RequestTimeout("the archive does not have it yet"))
 
     def fail(self, error: RaftlogError) -> None:
-        """This replica leads no more, and nobody knows whether a cut will have it."""
+        """Fail all waiting responses, because this replica is no longer the leader and their data may never
+        reach the archive.
+        """
         waiting, self._waiting = self._waiting, deque()
         for _, _, done, _ in waiting:
             done(None, error)

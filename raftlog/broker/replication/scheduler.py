@@ -1,8 +1,8 @@
-"""Processes a broker's replicas together, once per turn of the event loop.
+"""Processes a broker's replicas together, once per event loop iteration.
 
-Whatever gives a replica something to do (a message, a tick, a proposal, a finished sync) marks it. All marked
-replicas are processed after everything that came in this turn was taken in. So all messages to one peer leave
-in one frame, and all entries that must become durable share a write.
+Any event that gives a replica work (a message, a tick, a proposal, a finished sync) *marks* it. All marked
+replicas are processed after the input of this iteration has been read. As a result, all messages to one peer
+share a network frame, and all new entries share a write.
 """
 
 from __future__ import annotations
@@ -17,23 +17,25 @@ from raftlog.broker.replication.replica import Replica
 from raftlog.storage.store import BrokerStore
 
 _AT_ONCE: Final = 64
-"""So many replicas take a step together. The next ones follow."""
+"""The maximum number of replicas that go through the processing steps together as one batch."""
 _TURN_S: Final = 0.01
-"""After so long the loop gets to read and to do other things before the next replicas are processed."""
+"""The time slice for processing replicas. When it is used up, the event loop does other work before the
+remaining replicas are processed.
+"""
 
 
 class ReplicaScheduler:
-    """The scheduler of one broker.
+    """Processes the replicas of one broker that have pending work.
 
     Args:
-        peers: takes the replicas' messages.
-        store: takes their entries.
-        processed: called with each replica that was processed.
-        clock_s: a clock that advances within a turn of the loop.
+        peers: Sends the replicas' messages.
+        store: Persists the replicas' entries.
+        processed: Called with each replica after it was processed.
+        clock_s: A clock that advances even within one event loop iteration.
 
     Attributes:
-        marked: how often a replica was marked.
-        processed: how many of these were processed, in the same order.
+        marked: The total number of times that a replica was queued.
+        processed: How many of those queue entries have been processed. They are processed in order.
     """
 
     def __init__(
@@ -51,13 +53,13 @@ class ReplicaScheduler:
         self._marked: deque[Replica[Any]] = deque()
         self._answers: list[Callable[[], None]] = []
         self._is_scheduled = False
-        """:meth:`_run` is about to be called, or runs."""
+        """True while :meth:`_run` is scheduled or running."""
         self._closed = False
         self.marked = 0
         self.processed = 0
 
     def mark(self, replica: Replica[Any]) -> None:
-        """The replica has something to do."""
+        """Queue a replica that has pending work, unless it is already queued."""
         if not replica.is_marked:
             replica.is_marked = True
             self.marked += 1
@@ -67,24 +69,28 @@ class ReplicaScheduler:
                 self._loop.call_soon(self._run)
 
     def settle(self, send: Callable[[], None]) -> None:
-        """A part of an answer is settled: call ``send`` at the end of this turn, for all that is settled
-        then."""
+        """Call ``send`` at the end of this event loop iteration, so that all parts of a response that are
+        ready by then are sent together.
+        """
         self._answers.append(send)
         if not self._is_scheduled:
             self._is_scheduled = True
             self._loop.call_soon(self._run)
 
     def close(self) -> None:
-        """Process nothing more: the store is about to close."""
+        """Stop processing replicas, because the store is about to close."""
         self._closed = True
 
     def _run(self) -> None:
-        """First comes what others wait for: messages, then a leader's answers. Then the journal begins to
-        write. If the write is done when that call returns, acknowledgements leave next. Followers apply
-        committed entries last, because nobody waits for that.
+        """Process the queued replicas, starting with the work that others are waiting for.
 
-        If there is much to do, each turn of the loop does a part of it, so that the broker goes on reading
-        messages and sending heartbeats."""
+        Raft messages go first, then leaders' responses to clients. Then the journal (WAL) starts writing. If
+        the write has finished when that call returns, acknowledgements are sent next. Followers apply
+        committed entries last, because nothing waits for that.
+
+        Under heavy load, each event loop iteration does only part of the work, so that the broker keeps
+        reading messages and sending heartbeats.
+        """
         if self._closed:
             return
         peers, processed = self._peers, self._processed
@@ -105,7 +111,8 @@ class ReplicaScheduler:
                         processed(replica)
                 self._send_answers()
                 self._store.start_write()
-                self.processed = self.marked - len(self._marked)  # also those of a turn that failed
+                # This also counts the replicas of an earlier run that raised an exception.
+                self.processed = self.marked - len(self._marked)
                 is_over = self._clock_s() >= end
                 if is_over or not self._marked:
                     for replica in followers:
@@ -121,8 +128,9 @@ class ReplicaScheduler:
         peers.flush()
 
     def _take_marked(self) -> list[Replica[Any]]:
-        """The replicas that take the next steps together. Thousands may follow, so they stay where they
-        are."""
+        """Remove and return the next batch of queued replicas. Thousands more may be queued, so the rest is
+        not copied.
+        """
         marked = self._marked
         if len(marked) > _AT_ONCE:
             return [marked.popleft() for _ in range(_AT_ONCE)]
@@ -137,8 +145,11 @@ class ReplicaScheduler:
 
 
 def _take(replica: Replica[Any], step: Callable[[], bool | None]) -> bool | None:
-    """Take one replica's step. An exception takes this replica out of service, and must not keep the others
-    from their steps: they are marked already, so nothing would mark them again."""
+    """Run one step of one replica, and take the replica out of service if the step raises an exception.
+
+    The exception must not prevent the steps of the other replicas: they are already marked, so nothing would
+    queue them again.
+    """
     try:
         return step()
     except Exception as bug:  # noqa: BLE001 - the broker's other groups continue

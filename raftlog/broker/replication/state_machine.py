@@ -25,8 +25,11 @@ class StateMachine(Protocol):
 
 
 def apply_unseen(staged: StateMachine, entries: Sequence[Entry]) -> None:
-    """Apply those of the entries to ``staged`` that it does not have yet. The core appends some entries by
-    itself (configurations), which do not come through ``propose``."""
+    """Apply the entries that the staged state (which includes uncommitted entries) does not contain yet.
+
+    The Raft core appends some entries itself, such as configurations, and these do not pass through
+    ``propose``.
+    """
     if entries and staged.applied_index < entries[-1].index:
         for entry in entries:
             if entry.index > staged.applied_index:

@@ -1,4 +1,4 @@
-"""How a broker tells a client or another broker that a part of a request failed."""
+"""Encodes the error of one part of a request, for a response to a client or another broker."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from raftlog.net.rpc import WireError
 
 
 def wire_error(error: RaftlogError) -> WireError:
-    """An error as part of a response. Damaged data is being repaired, so the client is told to try again."""
+    """Convert an error for use in a response. DamagedData becomes Busy, so that the client retries while the
+    data is repaired.
+    """
     if isinstance(error, DamagedData):
         error = Busy(f"being repaired: {error.message}")
     return WireError(*to_wire(error))
