@@ -1,8 +1,12 @@
-"""Connections between processes: frames, the handshake, all rpcs, and both ends of a connection.
+"""Connections between processes: framing, the handshake, all RPCs, and both ends of a connection.
 
-Nothing here knows of Raft, storage or brokers. Begin reading at ``frames`` (how a byte stream is cut into
-messages), then ``handshake`` (authentication), ``stream`` (what both ends share), ``server`` and
+Nothing here depends on Raft, storage or brokers. Begin reading at ``frames`` (how a byte stream is split into
+messages), then ``handshake`` (authentication), ``stream`` (the code that both ends share), ``server`` and
 ``connection`` (the two ends). ``rpc`` and the ``rpc_*`` modules define requests and responses, and
-``catalogue`` lists them by number. ``network`` is the interface to the outside, which tests simulate.
-``tunnel`` carries a connection inside calls of an actor, for clients that can reach no port.
+``catalogue`` lists them by number. ``network`` is the interface to the operating system, which tests
+simulate. ``tunnel`` carries a connection inside actor calls, for clients that cannot reach a broker's port.
+
+A *frame* is one message on a connection. A *log frame* is one encoded Raft entry. The archive RPCs also use
+the words *cut* (a snapshot of the whole cluster in the archive), *tail* (an archived log segment) and
+*volume* (an immutable file of compacted or archived records).
 """

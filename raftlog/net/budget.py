@@ -1,29 +1,31 @@
-"""The bytes of unanswered requests that all connections of a broker hold together."""
+"""Limits the total size of the unanswered requests on all connections of a broker."""
 
 from __future__ import annotations
 
 from typing import Final, Protocol
 
 REQUEST_BYTES: Final = 1024
-"""What an unanswered request takes in memory besides its bytes, roughly."""
+"""The approximate memory overhead of an unanswered request, in addition to its own bytes."""
 
 
 class Reader(Protocol):
-    """A connection that was not read because of the budget."""
+    """A connection that can pause reading while the budget is exceeded."""
 
     def resume_within_budget(self) -> None:
-        """There is room again: read on."""
+        """Resume reading, because the budget has room again."""
 
 
 class Budget:
-    """Counts bytes of unanswered requests. Connections that have some are not read while it is exceeded, and
-    are read again below half of it.
+    """Counts the bytes of unanswered requests.
+
+    While the limit is exceeded, connections that have unanswered requests are not read. Reading resumes when
+    usage has fallen to half the limit.
 
     Args:
-        limit: in bytes.
+        limit: The limit in bytes.
 
     Attributes:
-        used: bytes of all unanswered requests.
+        used: The total bytes of all unanswered requests.
     """
 
     __slots__ = ("_waiting", "limit", "used")
@@ -38,15 +40,17 @@ class Budget:
         return self.used > self.limit
 
     def wait(self, reader: Reader) -> None:
-        """``reader`` has paused, and is to be resumed when there is room."""
+        """Register a paused reader, to be resumed when the budget has room."""
         self._waiting[reader] = None
 
     def forget(self, reader: Reader) -> None:
-        """``reader`` has closed."""
+        """Unregister a reader whose connection has closed."""
         self._waiting.pop(reader, None)
 
     def release(self, size: int) -> None:
-        """Requests of ``size`` bytes were answered."""
+        """Return ``size`` bytes of answered requests to the budget, and resume the paused readers if there is
+        enough room.
+        """
         self.used -= size
         if self._waiting and 2 * self.used <= self.limit:
             waiting, self._waiting = self._waiting, {}

@@ -1,4 +1,4 @@
-"""All requests and one-way messages by api number."""
+"""Lists all requests and one-way messages by API number."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The dialing side of a connection, with any number of requests in flight."""
+"""The client (dialing) side of a connection, which can have any number of requests in flight."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from raftlog.security.credentials import ClientLogin, Credentials
 
 R = TypeVar("R", bound=msgspec.Struct)
 Answered = Callable[[R | None, memoryview | None, RaftlogError | None], None]
-"""Called with the response and its payload, or with the error."""
+"""A callback that receives either the response and its payload, or the error."""
 
 _RESPONSE_DECODERS: Final = {api: msgspec.msgpack.Decoder(cls.response) for api, cls in REQUESTS.items()}
 _REQUEST: Final = int(Kind.REQUEST)
@@ -49,11 +49,11 @@ _DEFAULT_LIMITS: Final = Limits()
 
 
 class RpcConnection(FrameStream):
-    """A connection that this process opened, with :meth:`open`.
+    """An outgoing RPC connection. Create one with :meth:`open`.
 
     Attributes:
-        peer: the server, authenticated by the handshake.
-        rpc_version: agreed in the handshake.
+        peer: The server's identity, as authenticated by the handshake.
+        rpc_version: The RPC version that was negotiated in the handshake.
     """
 
     __slots__ = (
@@ -92,7 +92,8 @@ class RpcConnection(FrameStream):
         self._on_frame = self._on_challenge
         self._is_open = False
         self._ready: asyncio.Future[None] = self._loop.create_future()
-        self._ready.add_done_callback(ignore_exception)  # whoever connects may be gone before it waits
+        # The connecting task may be cancelled before it awaits this future.
+        self._ready.add_done_callback(ignore_exception)
         self._pending: dict[int, Answered[Any]] = {}
         self._correlation = 0
         self.rpc_version = 0
@@ -114,31 +115,31 @@ class RpcConnection(FrameStream):
         tls: ClientTls | None = None,
         credentials: Credentials | None = None,
     ) -> RpcConnection:
-        """Connect and complete the handshake.
+        """Connect to a server and complete the handshake.
 
         Args:
-            runtime: network and randomness.
-            host: of the server.
-            port: of the server.
-            local: this process.
-            secret: the cluster's.
+            runtime: Provides the network and randomness.
+            host: The server's host.
+            port: The server's port.
+            local: The identity of this process.
+            secret: The cluster's secret.
             purpose: "control", "bulk" or "client".
-            timeout: seconds for connecting and the handshake together.
-            on_close: called once when the open connection has ended: with the error, or with None if either
-                side closed it normally.
-            limits: on what the server can make this process hold in memory.
-            tls: how to check the server's certificate; None: connect without TLS.
-            credentials: log in as a user, instead of proving the secret.
+            timeout: The seconds allowed for connecting and the handshake together.
+            on_close: Called once when the open connection has ended. It gets the error, or None if either
+                side closed the connection normally.
+            limits: Limits on what the server can make this process hold in memory.
+            tls: How to verify the server's certificate, or None to connect without TLS.
+            credentials: If given, log in as this user instead of proving knowledge of the secret.
 
         Raises:
-            ConnectionLost: refused, unreachable, broken, or no answer in time.
-            AuthenticationFailed: one side does not know the secret, or belongs to another cluster; or the
-                login has failed.
-            IncompatibleVersion: no common rpc version.
-            UntrustedCertificate: the server's certificate was refused.
-            TlsRequired: the cluster takes no connections without TLS.
-            StaleIncarnation: this process is a broker that a newer process has shut out.
-            RaftlogError: any other error with which the server refused the connection.
+            ConnectionLost: The connection was refused, broke or timed out, or the host is unreachable.
+            AuthenticationFailed: One side does not know the secret or belongs to another cluster, or the
+                login failed.
+            IncompatibleVersion: The two sides have no RPC version in common.
+            UntrustedCertificate: The server's certificate was rejected.
+            TlsRequired: The cluster does not accept connections without TLS.
+            StaleIncarnation: This process is a broker that has been fenced by a newer process.
+            RaftlogError: The server rejected the connection with some other error.
         """
         address = f"{host}:{port}"
         user = None if credentials is None else credentials.user
@@ -156,7 +157,8 @@ class RpcConnection(FrameStream):
         try:
             async with asyncio.timeout_at(deadline):
                 await connection._ready
-        except BaseException as error:  # also when cancelled: nobody else will close the connection
+        # This includes cancellation, because nothing else would close the connection.
+        except BaseException as error:
             # The handshake may have completed just now, but the caller will never see this connection.
             connection._on_close = None
             connection._shut(None, flush=False)
@@ -167,7 +169,7 @@ class RpcConnection(FrameStream):
 
     @property
     def closed(self) -> bool:
-        """Whether it is closed or closing."""
+        """Whether the connection is closed or closing."""
         return self._closing
 
     def __repr__(self) -> str:
@@ -269,24 +271,27 @@ class RpcConnection(FrameStream):
     def request(
         self, request: Request[R], payload: Sequence[Buffer] = ()
     ) -> asyncio.Future[tuple[R, memoryview]]:
-        """Send a request; the future's result is the response and its payload.
+        """Send a request, and return a future for the response and its payload.
 
-        The future fails with the error that the server answered, or with ConnectionLost. That is
-        ``indeterminate`` if the request may have been carried out: it was sent, and the connection broke
-        before the answer.
+        The future fails with the error that the server returned, or with ConnectionLost. That error is
+        ``indeterminate`` if the request may have been executed, because it was sent and the connection broke
+        before the response.
 
         Args:
-            request: the header.
-            payload: raw bytes after the header; the buffers must not change afterwards.
+            request: The request's header.
+            payload: Raw bytes that follow the header. The buffers must not be modified afterwards.
         """
         future: asyncio.Future[tuple[R, memoryview]] = self._loop.create_future()
         self.ask(request, payload, partial(_settle, future))
         return future
 
     def ask(self, request: Request[R], payload: Sequence[Buffer], answered: Answered[R]) -> None:
-        """As :meth:`request`, without a future: ``answered`` is called as soon as the answer is read, or with
-        the error if there will be none, but never before this returns. If the answer comes in parts, it is
-        called for each. It must not raise."""
+        """Send a request like :meth:`request`, but deliver the result to the callback ``answered``.
+
+        The callback is called as soon as the response is read, or with an error if no response will come, but
+        never before this method returns. If the response comes in parts, the callback is called for each
+        part. It must not raise.
+        """
         if self._closing:
             self._loop.call_soon(answered, None, None, self._lost_error(sent=False))
             return
@@ -301,12 +306,12 @@ class RpcConnection(FrameStream):
     async def call(
         self, request: Request[R], payload: Sequence[Buffer] = (), *, timeout: float
     ) -> tuple[R, memoryview]:
-        """:meth:`request`, waiting at most ``timeout`` seconds for the answer.
+        """Send a request like :meth:`request`, and wait at most ``timeout`` seconds for the response.
 
         Raises:
-            RequestTimeout: no answer in time.
-            ConnectionLost: see :meth:`request`.
-            RaftlogError: what the server answered.
+            RequestTimeout: No response arrived in time.
+            ConnectionLost: See :meth:`request`.
+            RaftlogError: The server responded with this error.
         """
         future = self.request(request, payload)
         timer = self._loop.call_later(timeout, self._expire, future, type(request).__name__, timeout)
@@ -322,11 +327,12 @@ class RpcConnection(FrameStream):
             )
 
     def send(self, message: OneWay, payload: Sequence[Buffer] = (), *, is_lone: bool = False) -> None:
-        """Send a one-way message (one of ``catalogue.ONE_WAY``). ``is_lone``: no other frame is about to
-        follow.
+        """Send a one-way message (one of ``catalogue.ONE_WAY``).
+
+        Set ``is_lone`` if no other frame is about to follow, so that no write batching is set up.
 
         Raises:
-            ConnectionLost: the connection is closed; nothing was sent.
+            ConnectionLost: The connection is closed, and nothing was sent.
         """
         if self._closing:
             raise self._lost_error(sent=False)
@@ -336,12 +342,14 @@ class RpcConnection(FrameStream):
 
     @property
     def is_writable(self) -> bool:
-        """Whether its transport has not begun to close. Any thread may ask a direct connection."""
+        """Whether the transport has not begun to close. On a direct connection, this is thread-safe."""
         return self._transport is not None and not self._transport.is_closing()
 
     def send_directly(self, message: OneWay) -> bool:
-        """Send a one-way message through a :mod:`~raftlog.net.direct` connection, from any thread. Returns
-        whether the kernel has it."""
+        """Send a one-way message over a :mod:`~raftlog.net.direct` connection, from any thread.
+
+        Returns True if the message was handed to the kernel.
+        """
         transport = self._transport
         assert transport is not None, "it is open"
         transport.write(encode_head(_ONE_WAY, message.api, self.rpc_version, 0, message, 0))
@@ -367,10 +375,10 @@ class RpcConnection(FrameStream):
         else:
             raise ProtocolError(f"unexpected frame of kind {kind} from the accepting side")
 
-    # -- the end ---------------------------------------------------------------------------------------------
+    # -- closing ---------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Send what was written, then close. Requests in flight fail with ConnectionLost."""
+        """Flush buffered data and close the connection. Requests in flight fail with ConnectionLost."""
         self._shut(None, flush=True)
         self._fail_pending()
 

@@ -1,4 +1,4 @@
-"""Opens connections to the brokers of a cluster, with TLS as soon as the cluster wants it."""
+"""Opens connections to the brokers of a cluster, and switches to TLS as soon as the cluster requires it."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from raftlog.security.credentials import Credentials
 
 
 class Dialer:
-    """For those who know the cluster's secret, and for users.
+    """Opens connections to brokers, authenticating with either the cluster's secret or a user's credentials.
 
     Args:
-        runtime: network and randomness.
-        secret: the cluster's.
-        uses_tls: begin with TLS.
-        credentials: those of a user, who needs no secret.
+        runtime: Provides the network and randomness.
+        secret: The cluster's secret.
+        uses_tls: Whether to use TLS from the start.
+        credentials: A user's credentials. With these, no secret is needed.
 
     Attributes:
-        uses_tls: becomes true when a broker refuses a connection without TLS, and stays so.
+        uses_tls: Becomes True, permanently, when a broker rejects a connection without TLS.
     """
 
     def __init__(
@@ -46,13 +46,13 @@ class Dialer:
             self.uses_tls = uses_tls or credentials.needs_tls or credentials.authority is not None
 
     def over(self, network: Network) -> Dialer:
-        """The same, with another network."""
+        """Return a copy of this dialer that uses another network."""
         other = copy(self)
         other._runtime = replace(self._runtime, network=network)
         return other
 
     async def open(self, host: str, port: int, local: LocalIdentity, **options: Any) -> RpcConnection:
-        """:meth:`RpcConnection.open`, which explains the options and errors."""
+        """Open a connection to a broker. See :meth:`RpcConnection.open` for the options and errors."""
         if self._credentials is not None:
             options["credentials"] = await self._credentials.renew(self._runtime.compute)
         if not self.uses_tls:

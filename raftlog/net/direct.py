@@ -1,10 +1,10 @@
-"""Connections to which any thread may write, and whose bytes are the kernel's when the write returns.
+"""Connections that any thread may write to, and whose writes reach the kernel before the call returns.
 
-The kernel sends them even if the process never runs again. An event loop cannot promise that: its transports
-belong to its thread, and may keep what was written until its turn ends.
+The kernel then sends the bytes even if the process never runs again. An event loop cannot guarantee that: its
+transports belong to its thread, and may buffer writes until the end of the loop iteration.
 
-Such a connection is for small messages without an answer. It keeps no buffer: if the kernel's is full, the
-connection ends.
+A direct connection is meant for small one-way messages. It has no buffer of its own, so it is closed if the
+kernel's buffer is full.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ _LATER = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class DirectTransport(asyncio.Transport):
-    """Writes at once, in the thread that calls it. The loop reads, and tells the protocol of the end.
+    """A transport that writes immediately, in the calling thread. The event loop does the reading, and
+    notifies the protocol when the connection ends.
 
     Args:
-        connected: a socket that does not block; with TLS, after the handshake.
-        protocol: gets what is read.
+        connected: A connected non-blocking socket. With TLS, the handshake must be complete.
+        protocol: Receives the data that is read.
     """
 
     def __init__(self, connected: socket.socket, protocol: asyncio.BufferedProtocol) -> None:
@@ -39,19 +40,24 @@ class DirectTransport(asyncio.Transport):
         self._protocol: asyncio.BufferedProtocol = protocol
         self._loop = asyncio.get_running_loop()
         self._lock = RLock()
-        """A signal's handler may run amid a write, and write too, or wait for the loop. So the loop never
-        waits for this."""
+        """Guards the socket. The lock is reentrant because a signal handler may interrupt a write and write
+        too. The handler may also wait for the event loop, so the loop never blocks on this lock.
+        """
         self._is_closing = False
         self._loop.add_reader(connected.fileno(), self._read)
         protocol.connection_made(self)
 
     def collect(self) -> None:
-        """From now on the kernel may hold bytes back for 200 ms, to send many messages in one packet."""
+        """Allow the kernel to delay writes by up to 200 ms (TCP_CORK), so that many messages share one
+        packet.
+        """
         if hasattr(socket, "TCP_CORK"):
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Any thread may call this. Unless the transport is closing afterwards, the kernel has all bytes."""
+        """Write data from any thread. Unless the transport is closing afterwards, the kernel has accepted all
+        of it.
+        """
         with self._lock:
             if self._is_closing:
                 return
@@ -65,8 +71,9 @@ class DirectTransport(asyncio.Transport):
         self.write(b"".join(list_of_data))
 
     def _read(self) -> None:
-        while not self._is_closing:  # TLS may have read more than it has returned
-            if not self._lock.acquire(blocking=False):  # the loop calls this again
+        while not self._is_closing:  # Loop, because TLS may have buffered more data than it returned.
+            # A writer holds the lock. The event loop will call this method again.
+            if not self._lock.acquire(blocking=False):
                 return
             try:
                 count = self._socket.recv_into(self._protocol.get_buffer(-1))
@@ -85,11 +92,12 @@ class DirectTransport(asyncio.Transport):
     def _end(self, error: Exception | None) -> None:
         if not self._is_closing:
             self._is_closing = True
-            with suppress(RuntimeError):  # the loop has ended
+            with suppress(RuntimeError):  # RuntimeError means that the event loop is already closed.
                 self._loop.call_soon_threadsafe(self._lost, error)
 
     def _lost(self, error: Exception | None) -> None:
-        if self._socket.fileno() < 0:  # two threads have ended it
+        # Two threads ended the connection at the same time, and it is already closed.
+        if self._socket.fileno() < 0:
             return
         self._loop.remove_reader(self._socket.fileno())
         if not self._lock.acquire(blocking=False):
@@ -113,14 +121,14 @@ class DirectTransport(asyncio.Transport):
         self._protocol = protocol
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """It has no buffer."""
+        """Do nothing, because this transport has no write buffer."""
 
     def get_write_buffer_size(self) -> int:
         return 0
 
 
 class DirectNetwork(RealNetwork):
-    """A network whose connections have a :class:`DirectTransport`."""
+    """A network whose connections use a :class:`DirectTransport`."""
 
     async def connect(
         self,
@@ -148,7 +156,7 @@ class DirectNetwork(RealNetwork):
 
 def _dial(host: str, port: int, timeout: float, tls: dict[str, Any]) -> socket.socket:
     connected = socket.create_connection((host, port), timeout)
-    if tls:  # if this fails, it closes the socket
+    if tls:  # If the TLS handshake fails, wrap_socket() closes the socket.
         connected = tls["ssl"].wrap_socket(connected, server_hostname=tls["server_hostname"])
     connected.setblocking(False)
     return connected

@@ -1,8 +1,8 @@
-"""A listener that takes connections with TLS and without it on the same port.
+"""A listener that accepts both TLS and plaintext connections on the same port.
 
-A client that begins with TLS sends 0x16 first. Neither raftlog's protocol nor Kafka's begins with that. So
-the listener accepts sockets itself, looks at the first byte without reading it, and then passes the socket to
-the event loop.
+A TLS client sends 0x16 as its first byte. Neither raftlog's protocol nor Kafka's begins with that byte. The
+listener therefore accepts sockets itself, peeks at the first byte, and then passes the socket to the event
+loop.
 """
 
 from __future__ import annotations
@@ -23,24 +23,25 @@ logger = logging.getLogger("raftlog.net")
 FIRST_BYTE_S: Final = 10.0
 """How long a client may take to send its first byte."""
 HANDSHAKE_S: Final = 10.0
-"""How long a client may take for the handshake of TLS."""
+"""How long a client may take to complete the TLS handshake."""
 WAITING_MAX: Final = 1024
-"""How many clients may be silent, and how many in that handshake, at one time. Above it, those that have
-waited longest are closed."""
+"""The limit on connections that have sent nothing yet, and separately on connections in the TLS handshake.
+Above the limit, the oldest ones are closed.
+"""
 _ACCEPTS_AT_ONCE: Final = 64
 _PAUSE_S: Final = 0.1
-"""How long to accept nothing after an error, such as too many open files."""
+"""How long to stop accepting connections after an error such as "too many open files"."""
 _TLS: Final = b"\x16"
 _NO_SUCH_FAMILY: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 
 class FirstByteListener:
-    """Accepts connections on some sockets.
+    """Accepts connections, and detects from the first byte whether each one uses TLS.
 
     Args:
-        sockets: they listen already.
-        factory: makes the protocol of a connection.
-        tls: the certificates.
+        sockets: Sockets that are already listening.
+        factory: Creates the protocol for a connection.
+        tls: Provides the server's certificates.
     """
 
     def __init__(
@@ -53,7 +54,9 @@ class FirstByteListener:
         self._silent: dict[socket.socket, asyncio.TimerHandle] = {}
         """Accepted sockets that have sent nothing yet, in the order of their arrival."""
         self._opening: dict[asyncio.Task[None], socket.socket] = {}
-        """Nearly all of them are in their handshake of TLS, because the others take one turn of the loop."""
+        """The connections that are being set up. Nearly all of them are in the TLS handshake, because
+        plaintext setup takes only one event loop iteration.
+        """
         host, port = sockets[0].getsockname()[:2]
         self._address = (str(host), int(port))
         for each in sockets:
@@ -64,11 +67,11 @@ class FirstByteListener:
         return self._address
 
     async def prepare_tls(self) -> None:
-        """Make the certificates before a client needs them."""
+        """Create the certificates ahead of time, before a client needs them."""
         await self._tls.context()
 
     def close(self) -> None:
-        """Stop accepting, and close what is no connection yet."""
+        """Stop accepting connections, and close the sockets that are not fully set up yet."""
         for each in self._sockets:
             self._loop.remove_reader(each)
             each.close()
@@ -97,7 +100,9 @@ class FirstByteListener:
             self._loop.add_reader(listening, self._accept, listening)
 
     def _look(self, accepted: socket.socket) -> None:
-        """Pass the socket on, if its first byte has arrived."""
+        """Peek at the socket's first byte, and hand the socket to the event loop once that byte has
+        arrived.
+        """
         try:
             first = accepted.recv(1, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
@@ -141,10 +146,10 @@ class FirstByteListener:
             await self._loop.connect_accepted_socket(
                 self._factory, accepted, ssl=await self._tls.context(), ssl_handshake_timeout=HANDSHAKE_S
             )
-        except OSError as error:  # ssl.SSLError is one
+        except OSError as error:  # This includes ssl.SSLError.
             accepted.close()
-            if self._sockets:  # otherwise this side has ended it
-                is_gone = isinstance(error, ConnectionResetError)  # as of a client that ends
+            if self._sockets:  # Otherwise the listener was closed, and ended the connection itself.
+                is_gone = isinstance(error, ConnectionResetError)  # A reset is normal when a client exits.
                 reason = "it has left" if is_gone else error
                 level = logging.INFO if is_gone else logging.WARNING
                 logger.log(level, "closed %s: its TLS handshake has failed: %s", remote, reason)
@@ -153,23 +158,26 @@ class FirstByteListener:
         self._opening.pop(task, None)
         error = None if task.cancelled() else task.exception()
         if task.cancelled() or error is not None:
-            accepted.close()  # the task may have ended before it began
+            # The task may have been cancelled before it started, without closing the socket.
+            accepted.close()
         if error is not None:
             logger.error("a connection could not be opened", exc_info=error)
 
 
 def _end(opening: socket.socket) -> None:
-    """End a connection that is being made. Its protocol hears of it, if it is there already; it would not if
-    the task that makes the connection was cancelled."""
+    """Abort a connection that is being set up, by shutting down its socket.
+
+    This notifies the protocol if it already exists, which cancelling the setup task would not do.
+    """
     with contextlib.suppress(OSError):
         opening.shutdown(socket.SHUT_RDWR)
 
 
 async def listening_sockets(host: str, port: int, backlog: int) -> list[socket.socket]:
-    """Sockets that listen on all addresses of ``host``; port 0 chooses a free one.
+    """Return sockets that listen on all addresses of ``host``. Port 0 chooses a free port.
 
     Raises:
-        OSError: the address is in use, or does not belong to this machine.
+        OSError: The address is in use, or does not belong to this machine.
     """
     loop = asyncio.get_running_loop()
     found = await loop.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)

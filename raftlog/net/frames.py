@@ -1,17 +1,17 @@
-"""Stream frames: how a byte stream is divided into messages, whatever their content.
+"""Framing: splits a byte stream into messages, regardless of their content.
 
-Layout (big endian, a prefix of 16 bytes, then header and payload)::
+A frame is a big-endian prefix of 16 bytes, followed by the header and the payload::
 
     0        4      5     6         7       8             12              16
     | length | kind | api | version | flags | correlation | header length | header … | payload …
 
-``length`` counts everything after it. The header is an rpc struct in msgpack. The payload is raw bytes that
-are not decoded on the way. ``correlation`` ties a response to its request; one-way frames carry 0.
+``length`` counts everything after it. The header is an RPC struct in msgpack. The payload is raw bytes that
+are not decoded in transit. ``correlation`` matches a response to its request, and is 0 in one-way frames.
 
-Ownership: a parsed frame consists of read-only views of a buffer that does not change any more. If the frame
-arrived in one chunk, that is the chunk itself: nothing is copied, and the frame keeps the whole chunk in
-memory. Otherwise it is a buffer for this frame alone, into which its parts were copied, or received directly
-if the frame is long.
+Ownership: a parsed frame consists of read-only views of a buffer that no longer changes. If the frame arrived
+in one chunk, that buffer is the chunk itself: nothing is copied, and the frame keeps the whole chunk in
+memory. Otherwise the frame has a buffer of its own, into which its parts were copied or, if the frame is
+long, received directly.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ PREFIX: Final = struct.Struct(">IBBBBII")
 PREFIX_BYTES: Final = PREFIX.size  # 16
 LENGTH_BYTES: Final = 4
 UNDECODABLE: Final = (msgspec.DecodeError, ValueError, RecursionError)
-"""Exceptions of decoders for invalid bytes; RecursionError for deeply nested arrays."""
+"""The exceptions that decoders raise for invalid bytes. RecursionError comes from deeply nested arrays."""
 FRAME_BYTES_MAX: Final = 64 * 1024 * 1024 + 64 * 1024
-"""The largest log frame (64 MiB) and room for its rpc header."""
+"""The maximum size of a network frame: the largest log entry (64 MiB) plus room for its RPC header."""
 HANDSHAKE_BYTES_MAX: Final = 4 * 1024
-"""Limit for everything that is read from a peer before it has authenticated itself."""
+"""The maximum number of bytes that are read from a peer before it has authenticated."""
 LOGIN_BYTES_MAX: Final = 64 * 1024
-"""What a user's login adds to it. Tokens can be long."""
+"""The additional bytes that a user's login may send during the handshake. Tokens can be long."""
 
 
 class Kind(IntEnum):
-    """What a frame is. The first six are for the handshake."""
+    """The type of a frame. The first six types belong to the handshake."""
 
     HELLO = 1
     CHALLENGE = 2
@@ -51,26 +51,31 @@ class Kind(IntEnum):
     WELCOME = 4
     REFUSED = 5
     LOGIN = 6
-    """A message of a user's login, in either direction."""
+    """One step of a user's login, in either direction."""
     REQUEST = 16
     RESPONSE = 17
     ERROR = 18
-    """Answer to a request that failed; its header is a WireError."""
+    """The response to a request that failed. Its header is a WireError."""
     ONE_WAY = 19
     PART = 20
-    """A part of the answer to a request; its RESPONSE follows later."""
+    """A partial response to a request. The final RESPONSE follows later."""
 
 
 INBOX_BYTES: Final = 64 * 1024
-"""How much is received at once, unless a frame lacks more."""
+"""The size of the shared receive buffer. A frame that still lacks more bytes than this is received into its
+own buffer.
+"""
 GROWTH_BYTES: Final = 1024 * 1024
-"""How much memory is allocated at once for the rest of a frame, if less than this has arrived of it."""
+"""The minimum step by which the buffer of a partially received frame grows. Beyond this size, the buffer
+doubles.
+"""
 
 _KINDS: Final = frozenset(int(kind) for kind in Kind)
 
 Frame: TypeAlias = tuple[int, int, int, int, memoryview, memoryview]
-"""(kind, api, version, correlation, header, payload). A plain tuple, because one is made for every
-message."""
+"""A parsed frame: (kind, api, version, correlation, header, payload). This is a plain tuple for speed,
+because one is created for every message.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -78,10 +83,10 @@ _encode = msgspec.msgpack.Encoder().encode
 def encode_head(
     kind: int, api: int, version: int, correlation: int, header: object, payload_bytes: int = 0
 ) -> bytes:
-    """Encode a frame up to its payload, which the caller must write right after it.
+    """Encode a frame's prefix and header. The caller must write the payload directly after them.
 
     Raises:
-        TypeError: ``header`` has values that msgpack cannot encode.
+        TypeError: ``header`` contains values that msgpack cannot encode.
     """
     encoded = _encode(header)
     size = len(encoded)
@@ -90,8 +95,11 @@ def encode_head(
 
 
 class _Thread(threading.local):
-    """Shared by the parsers of one thread: an event loop fills one buffer at a time, and the parser copies it
-    at once."""
+    """Holds the receive buffer that all parsers of one thread share.
+
+    Sharing is safe because an event loop fills one buffer at a time, and the parser copies the data
+    immediately.
+    """
 
     def __init__(self) -> None:
         self.inbox = memoryview(bytearray(INBOX_BYTES))
@@ -101,20 +109,25 @@ _thread = _Thread()
 
 
 def thread_inbox() -> memoryview:
-    """A buffer of INBOX_BYTES in which an event loop of this thread may receive. Copy what it has at once."""
+    """Return this thread's shared receive buffer of INBOX_BYTES. Data received into it must be copied out
+    immediately.
+    """
     return _thread.inbox
 
 
 class FrameParser:
-    """Divides a stream into frames.
+    """Splits a byte stream into frames.
 
-    Receive bytes into ``buffer()`` and pass their number to ``filled``, or pass a chunk to ``feed``. Then
-    call ``next`` until it returns None. The parser holds at most the chunk and one frame. Its memory grows
-    with the bytes that have arrived, whatever a length field claims: to at most twice as many, or by
-    GROWTH_BYTES. It may only be used in the thread that made it.
+    Either receive bytes into ``buffer()`` and pass their count to ``filled``, or pass a chunk to ``feed``.
+    Then call ``next`` until it returns None.
+
+    The parser holds at most the chunk and one frame. Its memory grows with the bytes that have actually
+    arrived, whatever a length field claims: to at most twice that amount, or by GROWTH_BYTES. A parser may
+    only be used in the thread that created it.
 
     Attributes:
-        frame_bytes_max: longest frame accepted, length field included; may be changed between frames.
+        frame_bytes_max: The largest accepted frame, including its length field. It may be changed between
+            frames.
     """
 
     __slots__ = (
@@ -133,19 +146,24 @@ class FrameParser:
         self._chunk = b""
         self._position = 0
         self._inbox = thread_inbox()
-        self._is_direct = False  # whether bytes are received directly into the frame
-        self._partial: bytearray | None = None  # the beginning of an incomplete frame
-        self._have = 0  # how many bytes of it have arrived
-        self._needed = 0  # its length, or PREFIX_BYTES while that is unknown
+        self._is_direct = False  # Whether bytes are being received directly into the frame's own buffer.
+        self._partial: bytearray | None = None  # The start of an incomplete frame.
+        self._have = 0  # How many bytes of the incomplete frame have arrived.
+        self._needed = 0  # The length of the incomplete frame, or PREFIX_BYTES while that is unknown.
 
     @property
     def is_between_frames(self) -> bool:
-        """Whether all bytes so far were returned as frames, so that the stream may end here."""
+        """Whether all bytes received so far have been returned as frames, so that the stream may end cleanly
+        here.
+        """
         return self._partial is None and self._position == len(self._chunk)
 
     def buffer(self) -> memoryview:
-        """Where to put the next bytes of the stream. The buffer is valid until anything else is received in
-        this thread, and must be released before the next call."""
+        """Return the buffer into which the next bytes of the stream must be received.
+
+        The buffer is valid until anything else is received in this thread, and must be released before the
+        next call.
+        """
         partial, have = self._partial, self._have
         self._is_direct = partial is not None and self._needed - have > INBOX_BYTES
         if partial is None or not self._is_direct:
@@ -157,23 +175,25 @@ class FrameParser:
         return memoryview(partial)[have:]
 
     def filled(self, count: int) -> None:
-        """``count`` bytes were put into the buffer. Before, ``next`` must have returned None."""
+        """Record that ``count`` bytes were received into the buffer. ``next`` must have returned None before
+        this call.
+        """
         if self._is_direct:
             self._have += count
         else:
             self.feed(bytes(self._inbox[:count]))
 
     def feed(self, chunk: bytes) -> None:
-        """Take the next bytes of the stream. Before, ``next`` must have returned None."""
+        """Add the next chunk of the stream. ``next`` must have returned None before this call."""
         ensure(self._position == len(self._chunk), "frames of the chunk before were not taken")
         self._chunk = chunk
         self._position = 0
 
     def next(self) -> Frame | None:
-        """The next complete frame; None if more bytes are needed.
+        """Return the next complete frame, or None if more bytes are needed.
 
         Raises:
-            ProtocolError: the bytes are not a frame. The parser cannot be used any more.
+            ProtocolError: The bytes are not a valid frame. The parser cannot be used afterwards.
         """
         if self._partial is not None:
             return self._next_partial(self._partial)
@@ -190,7 +210,7 @@ class FrameParser:
             end - position > self.frame_bytes_max
             or header_end > end
             or kind not in _KINDS
-            or flags  # none are defined in this version
+            or flags  # No flags are defined in this version.
         ):
             raise self._invalid_frame(length, kind, flags, header_size)
         if end > len(chunk):
@@ -208,7 +228,7 @@ class FrameParser:
         )
 
     def _keep(self, needed: int) -> None:
-        """Begin to collect a frame with the rest of the chunk."""
+        """Start buffering an incomplete frame, beginning with the rest of the chunk."""
         self._partial = bytearray(memoryview(self._chunk)[self._position :])
         self._have = len(self._partial)
         self._needed = needed
@@ -234,8 +254,11 @@ class FrameParser:
         return kind, api, version, correlation, view[PREFIX_BYTES:header_end], view[header_end:]
 
     def _fill(self, partial: bytearray) -> bool:
-        """Copy bytes from the chunk until ``partial`` has what is needed. It grows in proportion to its size,
-        so a frame is copied about once however small the chunks are."""
+        """Copy bytes from the chunk into ``partial``, and return whether it now has all the bytes it needs.
+
+        The buffer grows in proportion to its size, so a frame is copied about once, however small the chunks
+        are.
+        """
         missing = self._needed - self._have
         available = len(self._chunk) - self._position
         taken = min(missing, available)

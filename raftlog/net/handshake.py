@@ -1,31 +1,32 @@
-"""The handshake: both sides prove that they know the cluster's secret before anything else is sent.
+"""The handshake, in which both sides prove that they know the cluster's secret before anything else is sent.
 
 ::
 
     dialing side                                      accepting side
-      HELLO      who I am, nonce            ->
-                                            <-        CHALLENGE  who I am, nonce
+      HELLO      identity, nonce            ->
+                                            <-        CHALLENGE  identity, nonce
       PROOF      mac("dialer", transcript)  ->        checks it, then cluster, versions, incarnation
       checks it                             <-        WELCOME    mac("acceptor", transcript)
                                                       or REFUSED with a typed error, and the connection closes
 
-The transcript is the exact bytes of both hellos, nonces included. So a proof is useless on another
-connection, for another identity or in the other direction. The mac is HMAC-SHA256 with the secret as key; the
-secret itself is never sent. The acceptor proves that it knows the secret only to a dialer that has done so.
+The transcript is the exact bytes of both hellos, including the nonces. A proof is therefore useless on
+another connection, for another identity, or in the other direction. The MAC is HMAC-SHA256 with the secret as
+its key, and the secret itself is never sent. The acceptor proves that it knows the secret only after the
+dialer has done so.
 
 A user does not know the secret, and logs in instead (:mod:`raftlog.security.login`)::
 
-      HELLO      user's name                ->
+      HELLO      user name                  ->
                                             <-        CHALLENGE  mechanism
-      LOGIN      its first message          ->
-                                            <-        LOGIN      the answer, and so on
-      LOGIN      the last one               ->
-                                            <-        WELCOME    the answer to it, or REFUSED
+      LOGIN      first login message        ->
+                                            <-        LOGIN      the response, and so on
+      LOGIN      last login message         ->
+                                            <-        WELCOME    the final response, or REFUSED
 
-The handshake encrypts nothing. TLS does, below it, and each hello says whether its sender's end uses TLS. So
-nobody in between can read along by taking TLS off one end of a connection.
+The handshake itself encrypts nothing. That is left to TLS underneath it. Each hello states whether its
+sender's end uses TLS, so a man in the middle cannot eavesdrop by stripping TLS from one end of a connection.
 
-This module does no I/O and has no clock: it takes and returns headers of frames.
+This module does no I/O and has no clock: it only takes and returns frame headers.
 """
 
 from __future__ import annotations
@@ -50,18 +51,17 @@ from raftlog.net.rpc import RPC_VERSION_MAX, RPC_VERSION_MIN, Struct, WireError
 from raftlog.version import software_version
 
 HANDSHAKE_VERSION: Final = 1
-"""Sent in the version byte of all frames of the handshake. This is the only version that cannot be
-negotiated."""
+"""The value of the version byte in all handshake frames. Unlike the RPC version, it cannot be negotiated."""
 NONCE_BYTES: Final = 32
 ROLES: Final = ("broker", "client", "controller")
 PURPOSES: Final = ("control", "bulk", "client")
 
 
 class LocalIdentity(msgspec.Struct, frozen=True):
-    """How this process introduces itself on all its connections.
+    """The identity that this process presents on all its connections.
 
-    ``role`` is "broker", "client" or "controller"; ``broker_id`` is -1 unless the role is "broker";
-    ``incarnation`` grows with each start of a broker; ``address`` is where it listens.
+    ``role`` is "broker", "client" or "controller". ``broker_id`` is -1 unless the role is "broker".
+    ``incarnation`` increases with each start of a broker. ``address`` is where the process listens.
     """
 
     cluster_id: str
@@ -75,8 +75,10 @@ class LocalIdentity(msgspec.Struct, frozen=True):
 
 
 class Hello(Struct, frozen=True):
-    """The other side's identity, which the handshake authenticates. ``purpose``: "control", "bulk" or
-    "client"."""
+    """The identity that one side sends in the handshake, and that the handshake authenticates.
+
+    ``purpose`` is "control", "bulk" or "client".
+    """
 
     cluster_id: str
     role: str
@@ -91,9 +93,11 @@ class Hello(Struct, frozen=True):
     nonce: bytes
     uses_tls: bool = False
     user: str | None = None
-    """Who wants to log in; empty: whom the token names. None: this side proves that it knows the secret."""
+    """The name of the user who wants to log in. An empty string means that a token identifies the user. None
+    means that this side authenticates with the cluster's secret instead.
+    """
     mechanism: str = ""
-    """By which the user has to log in, in the acceptor's answer."""
+    """In the server's response, the mechanism with which the user must log in."""
 
     def __str__(self) -> str:
         if self.role == "broker":
@@ -102,7 +106,9 @@ class Hello(Struct, frozen=True):
 
 
 class Proof(Struct, frozen=True):
-    """Proves knowledge of the secret, for these two hellos. Also carries the messages of a user's login."""
+    """Proves knowledge of the secret for one pair of hellos. This struct also carries the messages of a
+    user's login.
+    """
 
     mac: bytes
 
@@ -114,7 +120,7 @@ _error_decoder = msgspec.msgpack.Decoder(WireError)
 
 
 def encode_error(error: RaftlogError) -> WireError:
-    """Encode an error. Details that msgpack cannot encode become text."""
+    """Encode an error for the wire. If msgpack cannot encode its details, they are converted to strings."""
     name, message, details = to_wire(error)
     try:
         _encoder.encode(details)
@@ -127,7 +133,7 @@ def decode_error(header: Buffer) -> RaftlogError:
     """Decode the error in the header of an ERROR or REFUSED frame.
 
     Raises:
-        ProtocolError: the header is not an error.
+        ProtocolError: The header is not a valid error.
     """
     try:
         error = _error_decoder.decode(header)
@@ -140,7 +146,7 @@ def decode_proof(header: Buffer) -> bytes:
     """Decode the header of a PROOF, LOGIN or WELCOME frame.
 
     Raises:
-        ProtocolError: it is none.
+        ProtocolError: The header is not a valid proof.
     """
     try:
         return _proof_decoder.decode(header).mac
@@ -149,18 +155,19 @@ def decode_proof(header: Buffer) -> bytes:
 
 
 class Handshake:
-    """One side of a handshake.
+    """The state of one side of a handshake.
 
     Args:
-        local: this process. Without a cluster's id, a user takes the cluster that answers.
-        secret: the cluster's; empty if a user logs in.
-        purpose: of the connection, on the dialing side.
-        rng: source of the nonce. It need not be unpredictable, because the nonce is a mac of its output.
-        user: see :attr:`Hello.user`.
+        local: The identity of this process. A user who gives no cluster id accepts whichever cluster
+            responds.
+        secret: The cluster's secret, or empty if a user logs in.
+        purpose: The purpose of the connection, on the dialing side.
+        rng: The source of the nonce. It need not be unpredictable, because the nonce is a MAC of its output.
+        user: See :attr:`Hello.user`.
 
     Attributes:
-        peer: the other side's Hello. Trust it only once the handshake is complete.
-        version: the rpc version for this connection, once the handshake is complete.
+        peer: The other side's Hello. Trust it only once the handshake is complete.
+        version: The RPC version for this connection, once the handshake is complete.
     """
 
     __slots__ = ("_local", "_mine", "_secret", "_theirs", "hello", "peer", "version")
@@ -195,20 +202,20 @@ class Handshake:
         self.version = 0
 
     def note_tls(self) -> None:
-        """The connection uses TLS. Call this before the hello is sent."""
+        """Record in the hello that the connection uses TLS. Call this before the hello is sent."""
         self.hello = msgspec.structs.replace(self.hello, uses_tls=True)
         self._mine = _encoder.encode(self.hello)
 
     def ask_for_login(self, mechanism: str) -> None:
-        """The peer has to log in by this mechanism. Call this before the challenge is sent."""
+        """Require the peer to log in with ``mechanism``. Call this before the challenge is sent."""
         self.hello = msgspec.structs.replace(self.hello, mechanism=mechanism)
         self._mine = _encoder.encode(self.hello)
 
     def receive_hello(self, header: Buffer) -> Hello:
-        """Take the other side's HELLO or CHALLENGE.
+        """Decode and store the other side's HELLO or CHALLENGE.
 
         Raises:
-            ProtocolError: it does not decode, or its values are invalid.
+            ProtocolError: The header cannot be decoded, or its values are invalid.
         """
         try:
             peer = _hello_decoder.decode(header)
@@ -221,33 +228,36 @@ class Handshake:
         return peer
 
     def proof(self, *, dialer: bool) -> Proof:
-        """This side's proof, as the dialer or the acceptor."""
+        """Return this side's proof. ``dialer`` says whether this side opened the connection."""
         return Proof(self._mac(dialer=dialer, ours=True))
 
     def verify(self, header: Buffer, *, dialer: bool) -> None:
-        """Check the other side's proof; ``dialer``: the other side is the dialer.
+        """Verify the other side's proof. ``dialer`` says whether the other side opened the connection.
 
         Raises:
-            AuthenticationFailed: the other side does not know the secret.
-            ProtocolError: the header is not a proof.
+            AuthenticationFailed: The other side does not know the secret.
+            ProtocolError: The header is not a valid proof.
         """
         if not hmac.compare_digest(decode_proof(header), self._mac(dialer=dialer, ours=False)):
             raise AuthenticationFailed("the peer does not know the secret of this cluster")
 
     def _mac(self, *, dialer: bool, ours: bool) -> bytes:
-        """The mac in the dialer's or the acceptor's proof; ``ours``: this process is that side."""
+        """Compute the MAC for the dialer's or the acceptor's proof. ``ours`` says whether this process is
+        that side.
+        """
         first, second = (self._mine, self._theirs) if dialer == ours else (self._theirs, self._mine)
         label = b"raftlog dialer" if dialer else b"raftlog acceptor"
-        size = len(first).to_bytes(4, "big")  # so that no other pair of hellos has the same transcript
+        # The length prefix ensures that no other pair of hellos has the same transcript.
+        size = len(first).to_bytes(4, "big")
         return hmac.digest(self._secret, label + size + first + second, hashlib.sha256)
 
     def agree(self) -> None:
-        """Check that both sides belong to the same cluster, and choose the rpc version.
+        """Check that both sides belong to the same cluster, and choose the RPC version.
 
         Raises:
-            AuthenticationFailed: the peer belongs to another cluster, or somebody in between has removed or
-                added TLS.
-            IncompatibleVersion: there is no common rpc version.
+            AuthenticationFailed: The peer belongs to another cluster, or an intermediary has removed or added
+                TLS.
+            IncompatibleVersion: The two sides have no RPC version in common.
         """
         peer = self.peer
         assert peer is not None, "agree() before receive_hello()"

@@ -1,8 +1,10 @@
-"""The ``Network`` interface, and ``Runtime``, through which all asynchronous code reaches the outside.
+"""The ``Network`` interface, and the ``Runtime`` through which all asynchronous code reaches the outside
+world.
 
-Code above the Raft core uses only four things from outside: the running loop's clock (``loop.time()``,
+Code above the Raft core depends on only four external things: the running loop's clock (``loop.time()``,
 ``loop.call_later``), :class:`Network`, :class:`raftlog.storage.disk.Disk`, and a seeded ``random.Random``.
-Production uses real ones. Simulated ones run a whole cluster in one process in virtual time.
+Production uses real implementations. With simulated ones, a whole cluster runs in one process in virtual
+time.
 """
 
 from __future__ import annotations
@@ -42,17 +44,17 @@ class Listener(Protocol):
 
     @property
     def address(self) -> tuple[str, int]:
-        """(host, port) on which it listens."""
+        """The (host, port) on which the socket listens."""
 
     async def prepare_tls(self) -> None:
-        """Make the certificates before a client needs them."""
+        """Create the certificates ahead of time, before a client needs them."""
 
     def close(self) -> None:
-        """Stop accepting connections. Open ones stay open."""
+        """Stop accepting connections. Existing connections stay open."""
 
 
 class Network(Protocol):
-    """Byte streams between processes, with asyncio's protocols and transports."""
+    """Provides byte streams between processes, using asyncio's protocols and transports."""
 
     async def listen(
         self,
@@ -61,11 +63,12 @@ class Network(Protocol):
         port: int,
         tls: ServerTls | None = None,
     ) -> Listener:
-        """Accept connections on (host, port); port 0 chooses a free one. With ``tls`` the port takes clients
-        that begin with TLS, and others too.
+        """Accept connections on (host, port). Port 0 chooses a free port.
+
+        With ``tls``, the port accepts both TLS and plaintext clients.
 
         Raises:
-            OSError: the address is in use, or does not belong to this machine.
+            OSError: The address is in use, or does not belong to this machine.
         """
 
     async def connect(
@@ -77,38 +80,43 @@ class Network(Protocol):
         timeout: float,
         tls: ClientTls | None = None,
     ) -> tuple[asyncio.Transport, StreamProtocol]:
-        """Open a connection within ``timeout`` seconds; with ``tls`` an encrypted one.
+        """Open a connection within ``timeout`` seconds. With ``tls``, the connection is encrypted.
 
         Raises:
-            ConnectionLost: refused, unreachable, or no answer in time.
-            UntrustedCertificate: the server's certificate was refused.
+            ConnectionLost: The connection was refused or timed out, or the host is unreachable.
+            UntrustedCertificate: The server's certificate was rejected.
         """
 
 
 async def compute_here(work: Callable[[], Any]) -> Any:
-    """Do the work at once, as simulations do, where nothing may depend on threads."""
+    """Run ``work`` inline instead of in a thread. Simulations use this, because they must be
+    deterministic.
+    """
     return work()
 
 
 @dataclass(frozen=True, slots=True)
 class Runtime:
-    """How a broker, controller or client reaches the outside. Brokers get a Disk as well."""
+    """The network, clocks and randomness that a broker, controller or client uses. Brokers also get a
+    Disk.
+    """
 
     network: Network
     random: random.Random
     wall_ms: Callable[[], int]
-    """Wall clock, milliseconds since the epoch; may jump."""
+    """Returns the wall-clock time in milliseconds since the epoch. This clock may jump."""
     clock_s: Callable[[], float]
-    """Clock for measuring, in seconds. It never goes back, and also advances within a turn of the event loop,
-    while the loop's own time does not."""
+    """Returns monotonic seconds, for measuring durations. Unlike the event loop's own time, this clock also
+    advances within a loop iteration.
+    """
     compute: Callable[[Callable[[], Any]], Awaitable[Any]] = compute_here
-    """Does work that would hold up the event loop: in production, in a thread."""
+    """Runs a function that would block the event loop. In production, the function runs in a thread."""
     processor_s: Callable[[], float] = float
-    """Processor time that the process has used, in seconds. Simulated ones use none."""
+    """Returns the CPU time that the process has used, in seconds. Simulated processes always report 0."""
 
 
 class RealListener:
-    """A Listener over an asyncio server."""
+    """A Listener that is backed by an asyncio server."""
 
     def __init__(self, server: asyncio.Server) -> None:
         self._server = server
@@ -120,7 +128,7 @@ class RealListener:
         return self._address
 
     async def prepare_tls(self) -> None:
-        """It has none."""
+        """Do nothing, because this listener does not support TLS."""
 
     def close(self) -> None:
         self._server.close()
@@ -128,7 +136,7 @@ class RealListener:
 
 @dataclass(frozen=True, slots=True)
 class RealNetwork:
-    """TCP through the running loop (uvloop in production)."""
+    """A Network that uses TCP through the running event loop (uvloop in production)."""
 
     backlog: int = field(default=512)
 
@@ -163,7 +171,7 @@ class RealNetwork:
 
 @contextmanager
 def connecting(host: str, port: int) -> Iterator[None]:
-    """Raise the errors of an attempt to connect as :meth:`Network.connect` does."""
+    """Translate the errors of a connection attempt into those that :meth:`Network.connect` raises."""
     try:
         yield
     except ssl.SSLCertVerificationError as error:
@@ -175,8 +183,10 @@ def connecting(host: str, port: int) -> Iterator[None]:
 
 
 def real_runtime(seed: int | None = None) -> Runtime:
-    """The runtime for production. Tests may pass a ``seed``; by default the Random is seeded by the operating
-    system."""
+    """Return the runtime for production.
+
+    Tests may pass a ``seed``. By default, the operating system seeds the random generator.
+    """
     return Runtime(
         RealNetwork(),
         random.Random(seed),
@@ -188,7 +198,8 @@ def real_runtime(seed: int | None = None) -> Runtime:
 
 
 def ignore_exception(done: asyncio.Future[Any]) -> None:
-    """Done callback for a future whose error nobody needs: without it, asyncio logs that the error was never
-    retrieved."""
+    """Mark a future's exception as retrieved, so that asyncio does not log it. Use this as a done
+    callback.
+    """
     if not done.cancelled():
         done.exception()

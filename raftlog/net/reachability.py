@@ -1,7 +1,7 @@
-"""Whether the machine at the other end of a connection still answers.
+"""Detects, with TCP keepalive, whether the machine at the other end of a connection still responds.
 
-A process may be silent for hours and yet work: a library in C that does not let go of Python's lock keeps all
-of its threads from running. Its kernel goes on acknowledging what TCP sends.
+A process may be silent for hours and still be working: a C library that holds the GIL keeps all its Python
+threads from running. Its kernel still acknowledges TCP packets.
 """
 
 from __future__ import annotations
@@ -13,20 +13,21 @@ from contextlib import suppress
 from typing import Final
 
 _PROBE_S: Final = 5
-"""The kernel sends a probe when nothing has come for this long."""
+"""The kernel sends a TCP keepalive probe after this number of seconds without traffic."""
 _PROBES_MAX: Final = 6
 _LAST_ACKNOWLEDGED: Final = struct.Struct("=I")
 _LAST_ACKNOWLEDGED_AT: Final = 56
-"""Of ``tcpi_last_ack_recv`` in ``struct tcp_info`` (linux/tcp.h): milliseconds since the last
-acknowledgement."""
+"""The byte offset of ``tcpi_last_ack_recv`` in ``struct tcp_info`` (linux/tcp.h). That field holds the
+milliseconds since the last ACK.
+"""
 
 
 def keep_probing(transport: asyncio.BaseTransport) -> None:
-    """Let the kernel find out by itself whether the other machine is there."""
+    """Enable TCP keepalive, so that the kernel checks whether the other machine is still there."""
     peer = transport.get_extra_info("socket")
     if peer is None or not hasattr(socket, "TCP_KEEPIDLE"):
         return
-    with suppress(OSError):  # it is closed already, or no TCP
+    with suppress(OSError):  # The socket may already be closed, or may not be a TCP socket.
         peer.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _PROBE_S)
         peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _PROBE_S)
@@ -34,8 +35,11 @@ def keep_probing(transport: asyncio.BaseTransport) -> None:
 
 
 def is_reachable(transport: asyncio.BaseTransport) -> bool:
-    """Whether the other machine has answered a probe lately. False if nobody knows, as in simulations.
-    Outside of Linux that is known only of this machine itself."""
+    """Return whether the other machine has recently acknowledged a TCP packet or keepalive probe.
+
+    Returns False if that is unknown, as in simulations. On systems other than Linux, only a peer on the same
+    machine counts as reachable.
+    """
     peer = transport.get_extra_info("socket")
     if peer is None:
         return False

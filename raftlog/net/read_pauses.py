@@ -1,4 +1,4 @@
-"""Why a connection is not read at the moment."""
+"""Tracks the reasons why reading from a connection is paused."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ OVER_QUOTA: Final = 8
 
 
 class ReadPauses:
-    """Reads from a transport while there is no reason to pause.
+    """Pauses reading from a transport for as long as at least one reason applies.
 
     Args:
-        transport: of the connection.
+        transport: The connection's transport.
 
     Attributes:
-        reasons: the flags above that hold now.
+        reasons: A bit mask of this module's flags that currently apply.
     """
 
     __slots__ = ("_latest_end", "_quota_end", "_transport", "reasons")
@@ -32,23 +32,25 @@ class ReadPauses:
         self.reasons = 0
 
     def pause(self, reason: int) -> None:
-        """Read no more until this reason is gone."""
+        """Pause reading until this reason is cleared."""
         if not self.reasons and not self._transport.is_closing():
             self._transport.pause_reading()
         self.reasons |= reason
 
     def resume(self, reason: int) -> None:
-        """This reason is gone, if it was one."""
+        """Clear this reason if it is set, and resume reading if no other reason remains."""
         if self.reasons & reason:
             self.reasons &= ~reason
             if not self.reasons and not self._transport.is_closing():
                 self._transport.resume_reading()
 
     def pause_for_quota(self, seconds: float, longest_s: float = PAUSE_MAX_S) -> float:
-        """Read no more for so long, but for ``longest_s`` at most, even if a pause is extended.
+        """Pause reading for ``seconds`` because a quota was exceeded.
+
+        Later calls may extend the pause, but it lasts at most ``longest_s`` in total.
 
         Returns:
-            By how many seconds the pause has become longer.
+            The number of seconds by which the pause was extended.
         """
         loop = asyncio.get_running_loop()
         now = loop.time()

@@ -1,7 +1,8 @@
-"""Limits the records that one connection has a broker read at a time.
+"""Limits how many record reads a broker runs concurrently for one connection.
 
-A request of 100 bytes may ask for 32 MiB, and hundreds of them arrive in one chunk, or wait for the same
-record. So records are read for a few of them at a time, and for none while the peer leaves answers unread.
+A request of 100 bytes may ask for 32 MiB, and hundreds of such requests can arrive in one chunk or wait for
+the same record. Records are therefore read for only a few requests at a time, and for none while the peer is
+not reading its responses.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ READS_MAX: Final = 8
 
 
 class ReadTurns:
-    """The turns of one connection."""
+    """A semaphore whose permits limit the concurrent record reads of one connection."""
 
     __slots__ = ("_is_blocked", "_taken", "_waiting")
 
@@ -26,19 +27,19 @@ class ReadTurns:
 
     @property
     def is_free(self) -> bool:
-        """Whether records may be read now."""
+        """Whether a permit is available, so that records may be read now."""
         return not self._is_blocked and self._taken < READS_MAX
 
     def when_free(self, callback: Callable[[], None]) -> None:
-        """They may not: call this once when they may."""
+        """Call ``callback`` once when a permit becomes available. Use this only while none is available."""
         self._waiting[callback] = None
 
     def take(self) -> None:
-        """Take a turn that is free."""
+        """Acquire a permit. The caller must have checked that one is available."""
         self._taken += 1
 
     async def wait_and_take(self) -> None:
-        """Take a turn when one is free."""
+        """Wait until a permit is available, and acquire it."""
         if self.is_free:
             self.take()
             return
@@ -53,12 +54,12 @@ class ReadTurns:
         await taken
 
     def give_back(self) -> None:
-        """The answer for which a turn was taken is written."""
+        """Release a permit, after the response that needed it has been written."""
         self._taken -= 1
         self._call_waiting()
 
     def block(self, *, is_blocked: bool) -> None:
-        """The peer leaves answers unread, or not any more."""
+        """Withhold all permits while the peer is not reading its responses, or stop withholding them."""
         self._is_blocked = is_blocked
         self._call_waiting()
 

@@ -1,8 +1,9 @@
-"""Requests and responses of all rpcs, with their api numbers (``catalogue`` lists them).
+"""The core RPC requests and responses, with their API numbers (``catalogue`` lists them all).
 
-A request is a msgspec struct (the *header*). For bulk data a *payload* follows that is not decoded on the
-way: record batches in Produce, contiguous log frames in Fetch and Raft. Structs are encoded as msgpack
-arrays. New fields are added at the end with defaults, so that messages of older peers still decode.
+A request is a msgspec struct (the *header*). Bulk data follows as a *payload* that is not decoded in transit:
+record batches in Produce, and contiguous encoded log entries in Fetch and Raft messages. Structs are encoded
+as msgpack arrays. New fields are added at the end with defaults, so that messages from older peers still
+decode.
 """
 
 from __future__ import annotations
@@ -18,18 +19,21 @@ RPC_VERSION_MIN: Final = 1
 RPC_VERSION_MAX: Final = 1
 HEADER_BYTES_MAX: Final = 4 << 20
 ITEMS_MAX: Final = 100_000
-"""Limits of a user's request: its bytes without records, and the partitions, names, tasks and ranges of
-offsets in it."""
+"""The limits on a user's request: its size in bytes without records, and the number of partitions, names,
+tasks and offset ranges in it.
+"""
 
 R = TypeVar("R", bound=msgspec.Struct)
 
 
 class Struct(msgspec.Struct, frozen=True, array_like=True):
-    """Base of everything that is sent in a header."""
+    """The base class of everything that is sent in a message header."""
 
 
 class Request(Struct, Generic[R], frozen=True):
-    """Base of requests: ``api`` is its number, ``response`` the type of its response."""
+    """The base class of requests. ``api`` is the request's API number, and ``response`` is the type of its
+    response.
+    """
 
     api: ClassVar[int]
     response: ClassVar[type[Struct]]
@@ -51,35 +55,41 @@ class WireError(Struct, frozen=True):
 
 
 class Produced(Struct, frozen=True):
-    """Offset and time of a batch that was appended."""
+    """The result of producing one batch: its offset and append time, or an error."""
 
     base_offset: int
     timestamp_ms: int
-    """The leader's time of the append (Kafka's log append time). The records keep their own timestamps."""
+    """The leader's time when it appended the batch (Kafka's log append time). The records keep their own
+    timestamps.
+    """
     log_start: int = 0
     error: WireError | None = None
-    """Why the batch was not appended, or may not have been."""
+    """The error, if the batch was not appended or its outcome is unknown."""
 
 
 class ProduceResponse(Struct, frozen=True):
-    """May come in parts, so that batches that are committed need not wait for others."""
+    """The response to a ProduceRequest. It may be sent in parts, so that committed batches need not wait for
+    slower ones.
+    """
 
     batches: list[Produced]
     numbers: list[int] = []
-    """The batches of the request that this part answers, counted from 0. Empty: all remaining ones, in order,
-    and this is the last part."""
+    """The zero-based positions in the request of the batches that this part answers. An empty list means that
+    this is the last part, and answers all remaining batches in order.
+    """
 
 
 class CommittedBefore(Struct, frozen=True):
-    """The producer's previous transaction has committed (see
-    ``raftlog.broker.coordinators.transaction_coordinator``)."""
+    """Tells a partition that the producer's previous transaction has committed (see
+    ``raftlog.broker.coordinators.transaction_coordinator``).
+    """
 
     epoch: int
     coordinator_epoch: int
 
 
 class ProducePartition(Struct, frozen=True):
-    """The partition for one batch."""
+    """The destination partition of one batch."""
 
     topic_id: bytes
     partition: int
@@ -87,16 +97,21 @@ class ProducePartition(Struct, frozen=True):
 
 
 class ProduceRequest(Request[ProduceResponse], frozen=True):
-    """Payload: a record batch for each of ``partitions``, one after another. They are appended in this order,
-    and each is answered on its own. With acks=0 the request is sent one-way. If a request with a single batch
-    is refused, the answer is the error itself."""
+    """Appends record batches to partitions.
+
+    The payload holds one batch for each item of ``partitions``, concatenated. The batches are appended in
+    this order, and each gets its own result. With acks=0 the request is sent one-way. If a request with a
+    single batch is rejected, the response is the error itself.
+    """
 
     partitions: list[ProducePartition]
     lengths: list[int] = []
-    """Bytes of each batch except the last, which is the rest of the payload."""
+    """The size in bytes of each batch except the last, which takes up the rest of the payload."""
     acks: int = -1
     counted: bool = False
-    """The encoder has counted the records of each batch. Otherwise the broker does (record.record_count)."""
+    """True if the client's encoder has counted the records in each batch. Otherwise the broker counts them
+    (record.record_count).
+    """
 
     api = 10
     response = ProduceResponse
@@ -104,7 +119,9 @@ class ProduceRequest(Request[ProduceResponse], frozen=True):
 
 READ_UNCOMMITTED: Final = 0
 READ_COMMITTED: Final = 1
-"""Only records that are not part of an aborted or open transaction: up to the last stable offset."""
+"""The isolation level that reads up to the last stable offset, and excludes records of aborted or open
+transactions.
+"""
 
 
 class FetchPartition(Struct, frozen=True):
@@ -112,57 +129,67 @@ class FetchPartition(Struct, frozen=True):
     partition: int
     offset: int
     last_term: int = -1
-    """Term of the last record read, to detect a truncated log; -1: unknown."""
+    """The term of the last record read, which is used to detect log truncation. The value is -1 if it is
+    unknown.
+    """
     bytes_max: int = 1 << 20
 
 
 class FetchedPartition(Struct, frozen=True):
     error: WireError | None
     committed: int
-    """High watermark: the offset after the last committed record."""
+    """The high watermark, which is the offset after the last committed record."""
     log_start: int
     length: int
-    """Bytes of this partition's frames in the payload. Partitions are in the order of the request."""
+    """The number of payload bytes that hold this partition's log entries. Partitions appear in the order of
+    the request.
+    """
     last_stable: int = -1
-    """The last stable offset, up to which a READ_COMMITTED request may read: the first offset of the oldest
-    open transaction."""
+    """The last stable offset, which is the first offset of the oldest open transaction. A READ_COMMITTED
+    request may read up to it.
+    """
     aborted: list[tuple[int, int, int]] = []
-    """For READ_COMMITTED requests: (producer id, first offset, offset of the marker) of the aborted
-    transactions that overlap the returned records. The reader must skip that producer's batches in
-    between."""
+    """For READ_COMMITTED requests, the (producer id, first offset, marker offset) of each aborted transaction
+    that overlaps the returned records. The reader must skip that producer's batches between the two offsets.
+    """
 
 
 class FetchResponse(Struct, frozen=True):
     partitions: list[FetchedPartition]
     numbers: list[int] | None = None
-    """In a session: the numbers of these partitions. None: there is no session, and ``partitions`` are all
-    those of the request, in its order."""
+    """In a fetch session, the session's number for each item of ``partitions``. Without a session this is
+    None, and ``partitions`` lists all requested partitions in order.
+    """
 
 
 class FetchRequest(Request[FetchResponse], frozen=True):
-    """Wait up to ``wait_ms`` until any partition has something to return. The frame that contains ``offset``
-    is returned whole, so the first frame may begin below ``offset``. At least one batch is returned even if
-    it is larger than ``bytes_max``.
+    """Fetches records, waiting up to ``wait_ms`` until any partition has something to return.
 
-    In a fetch session (KIP-227) the broker remembers each partition until it has returned something of it, so
-    a request names only further partitions. A session belongs to its connection and ends with it. Its next
-    request ends the wait of the one before.
+    The log entry that contains ``offset`` is returned whole, so the first entry may begin below ``offset``.
+    At least one batch is returned, even if it is larger than ``bytes_max``.
+
+    In a fetch session (KIP-227), the broker remembers each partition until it has returned something for it,
+    so a request lists only additional partitions. A session belongs to its connection and ends with it. A new
+    request in the session ends the wait of the previous one.
     """
 
     wait_ms: int
     bytes_max: int
     partitions: list[FetchPartition]
     isolation: int = READ_UNCOMMITTED
-    """In a session that of its first request counts."""
+    """The isolation level. A fetch session keeps the level of its first request."""
     session: int = 0
-    """Chosen by the client, unique on the connection; 0: none. A broker whose release knows no sessions
-    answers as if it were 0."""
+    """The id of the fetch session, or 0 for no session. The client chooses it, and it is unique on the
+    connection. A broker whose release does not support sessions responds as if it were 0.
+    """
     first: int = 0
-    """In a session: the number of the first of ``partitions``; the others follow. The client never uses a
-    number twice."""
+    """In a fetch session, the number assigned to the first item of ``partitions``. The other items are
+    numbered consecutively. The client never reuses a number.
+    """
     forget: list[int] | None = []
-    """In a session: the numbers of partitions that are not wanted any more. None: of all, before
-    ``partitions`` are added."""
+    """In a fetch session, the numbers of the partitions to remove from it. With None, all partitions are
+    removed before ``partitions`` are added.
+    """
 
     api = 11
     response = FetchResponse
@@ -176,14 +203,16 @@ class OffsetQuery(Struct, frozen=True):
     topic_id: bytes
     partition: int
     timestamp_ms: int
-    """Find the first record whose timestamp is at least this; or OFFSET_LATEST, OFFSET_EARLIEST."""
+    """The query finds the first record whose timestamp is at least this value. OFFSET_LATEST and
+    OFFSET_EARLIEST are also accepted.
+    """
 
 
 class OffsetAnswer(Struct, frozen=True):
     error: WireError | None
     offset: int
     timestamp_ms: int
-    """Of the record that was found by its time; otherwise -1."""
+    """The timestamp of the record that a lookup by time found, or -1 otherwise."""
 
 
 class ListOffsetsResponse(Struct, frozen=True):
@@ -191,7 +220,7 @@ class ListOffsetsResponse(Struct, frozen=True):
 
 
 class ListOffsetsRequest(Request[ListOffsetsResponse], frozen=True):
-    """With READ_COMMITTED, OFFSET_LATEST is the last stable offset."""
+    """Looks up offsets by timestamp. With READ_COMMITTED, OFFSET_LATEST returns the last stable offset."""
 
     queries: list[OffsetQuery]
     isolation: int = READ_UNCOMMITTED
@@ -202,14 +231,16 @@ class ListOffsetsRequest(Request[ListOffsetsResponse], frozen=True):
 
 class ArchivedVolumesResponse(Struct, frozen=True):
     archive: str = ""
-    """URL of the cluster's folder in its archive; empty: it has none."""
+    """The URL of the cluster's folder in its archive, or an empty string if the cluster has no archive."""
     volumes: tuple[Volume, ...] = ()
 
 
 class ArchivedVolumesRequest(Request[ArchivedVolumesResponse], frozen=True):
-    """To the leader of a partition: which volumes does the archive have of the records from ``start`` to
-    ``end``? They follow one another, and the first one has ``start``. If there are thousands, the answer has
-    only the first ones."""
+    """Asks a partition's leader which archived volume files hold the records from ``start`` to ``end``.
+
+    The volumes in the response are consecutive, and the first one contains ``start``. If there are thousands,
+    only the first ones are returned.
+    """
 
     topic_id: bytes
     partition: int
@@ -230,21 +261,25 @@ class BrokerRow(Struct, frozen=True):
     incarnation: int
     node_id: str
     state: str
-    """"alive", "draining" or "lost", as the answering broker sees it."""
+    """The broker's state as the responding broker sees it: "alive", "draining" or "lost"."""
     pid: int = 0
     kafka: str = ""
-    """host:port for Kafka clients; empty if there is none, or if it is not known yet."""
+    """The broker's "host:port" for Kafka clients, or an empty string if it has none or that is not
+    known yet.
+    """
 
 
 class PartitionRow(Struct, frozen=True):
     replicas: list[int]
-    """Broker ids, the preferred leader first."""
+    """The broker ids of the replicas, with the preferred leader first."""
     leader: int = -1
-    """Broker id as far as the answering broker knows; -1: unknown."""
+    """The leader's broker id as far as the responding broker knows, or -1 if it is unknown."""
     term: int = 0
     replica_ids: list[int] = []
     leaving: list[int] = []
-    """Broker ids whose replicas are being removed. Until that is done, one of them may lead."""
+    """The ids of the brokers whose replicas are being removed. One of them may be the leader until the
+    removal is complete.
+    """
 
 
 class TopicRow(Struct, frozen=True):
@@ -261,26 +296,32 @@ class MetadataResponse(Struct, frozen=True):
     topics: list[TopicRow]
     unknown_topics: list[str]
     version: int
-    """Applied index of the metadata group at the answering broker. Clients keep the newest metadata."""
+    """The applied index of the metadata group on the responding broker. Clients keep the metadata with the
+    highest version.
+    """
     metadata_leader: int = -1
-    """Broker id that leads the metadata group, where topics are created; -1: unknown."""
+    """The id of the broker that leads the metadata group, and therefore creates topics. The value is -1 if it
+    is unknown.
+    """
     metadata_term: int = 0
     state: int = 0
-    """Grows with each change of a topic or leader at this broker."""
+    """A counter that increases whenever a topic or a leader changes on the responding broker."""
     refused: dict[str, WireError] = {}
-    """Why the client is not told about a topic that it has named. Nobody learns from this whether there is
-    such a topic."""
+    """For each requested topic that the client may not see, the reason. The error does not reveal whether the
+    topic exists.
+    """
 
 
 class MetadataRequest(Request[MetadataResponse], frozen=True):
-    """``topics``: names; None for all."""
+    """Requests the brokers and the given topics. ``topics`` is a list of names, or None for all topics."""
 
     topics: list[str] | None = None
     seen: int = 0
-    """The ``state`` of an earlier answer to this request on this connection. If it is still the same, the
-    answer has no topics: nothing has changed."""
+    """The ``state`` from an earlier response to the same request on this connection. If it is still current,
+    nothing has changed, and the response lists no topics.
+    """
     without_brokers: bool = False
-    """The answer need not list them, because another broker is asked for that."""
+    """True if the response need not list the brokers, because the client gets them from another broker."""
 
     api = 13
     response = MetadataResponse
@@ -293,7 +334,9 @@ class CreateTopicResponse(Struct, frozen=True):
 
 
 class CreateTopicRequest(Request[CreateTopicResponse], frozen=True):
-    """To the leader of the metadata group. ``replication_factor`` 0 means "auto": min(3, brokers)."""
+    """Asks the metadata leader to create a topic. A ``replication_factor`` of 0 means "auto", which is min(3,
+    brokers).
+    """
 
     name: str
     partitions: int
@@ -301,8 +344,9 @@ class CreateTopicRequest(Request[CreateTopicResponse], frozen=True):
     config: dict[str, Any]
     exist_ok: bool = False
     assignment: tuple[tuple[int, ...], ...] = ()
-    """Broker ids for each partition, the preferred leader first; empty: the least loaded ones. The controller
-    may move the replicas later."""
+    """The broker ids for each partition, with the preferred leader first. If this is empty, the least loaded
+    brokers are chosen. The controller may move the replicas later.
+    """
 
     api = 14
     response = CreateTopicResponse
@@ -315,8 +359,9 @@ class DeleteTopicResponse(Struct, frozen=True):
 class DeleteTopicRequest(Request[DeleteTopicResponse], frozen=True):
     name: str
     topic_id: bytes = b""
-    """The topic that is meant, so that a late request does not delete a newer topic of that name. Empty: any
-    topic of that name."""
+    """The id of the topic to delete, so that a delayed request cannot delete a newer topic of the same name.
+    If it is empty, any topic of that name is deleted.
+    """
 
     api = 15
     response = DeleteTopicResponse
@@ -328,8 +373,9 @@ class InitProducerResponse(Struct, frozen=True):
 
 
 class InitProducerRequest(Request[InitProducerResponse], frozen=True):
-    """Get a producer id that was never used before, from a block that the metadata group gave to this
-    broker."""
+    """Requests a producer id that has never been used, from a block that the metadata group allocated to this
+    broker.
+    """
 
     transactional_id: str | None = None
 
@@ -343,8 +389,10 @@ class MetadataCommandResponse(Struct, frozen=True):
 
 
 class MetadataCommandRequest(Request[MetadataCommandResponse], frozen=True):
-    """Change the metadata: the payload is one encoded command of ``raftlog.state.metadata``. From the
-    controller and brokers, to the leader of the metadata group."""
+    """Changes the metadata. The controller and brokers send this to the metadata leader.
+
+    The payload is one encoded command of ``raftlog.state.metadata``.
+    """
 
     api = 17
     response = MetadataCommandResponse
@@ -353,22 +401,26 @@ class MetadataCommandRequest(Request[MetadataCommandResponse], frozen=True):
 class JoinResponse(Struct, frozen=True):
     broker_id: int
     metadata_replica: int
-    """Id of its replica of the metadata group."""
+    """The id of the new broker's replica of the metadata group."""
     founders: tuple[tuple[int, int], ...]
-    """(broker id, replica id) of that group's first configuration."""
+    """The (broker id, replica id) of each initial voter of the metadata group."""
     addresses: dict[int, tuple[int, str, int]]
-    """Broker id -> (incarnation, host, port)."""
+    """Maps each broker id to that broker's (incarnation, host, port)."""
 
 
 class JoinRequest(Request[JoinResponse], frozen=True):
-    """Sent for an empty data directory: add this process as a new broker. Any broker forwards it."""
+    """Adds a process with an empty data directory to the cluster as a new broker. Any broker forwards this
+    request.
+    """
 
     disk_id: bytes
-    """16 random bytes. A repeated request with the same ones returns the same broker id."""
+    """16 random bytes that identify the data directory. A repeated request with the same bytes returns the
+    same broker id.
+    """
     node_id: str
     zone: str
     level: int
-    """The newest feature level that this release knows."""
+    """The newest feature level that the joining broker's release supports."""
 
     api = 19
     response = JoinResponse
@@ -376,14 +428,16 @@ class JoinRequest(Request[JoinResponse], frozen=True):
 
 class UpgradeResponse(Struct, frozen=True):
     level: int
-    """The cluster's feature level now."""
+    """The cluster's feature level after the request."""
     known: dict[int, int]
-    """Broker id -> the newest level that its release knows."""
+    """Maps each broker id to the newest feature level that its release supports."""
 
 
 class UpgradeRequest(Request[UpgradeResponse], frozen=True):
-    """To the leader of the metadata group: raise the feature level to ``level``, or, if that is 0, to the
-    newest one that every broker knows. It cannot be lowered again."""
+    """Asks the metadata leader to raise the cluster's feature level, which cannot be lowered again.
+
+    If ``level`` is 0, the newest level that every broker supports is used.
+    """
 
     level: int = 0
 
@@ -395,7 +449,7 @@ class UpgradeRequest(Request[UpgradeResponse], frozen=True):
 
 
 AMNESIAC: Final = "waits for a leader before it votes: a reboot may have lost its last writes"
-"""The fault of a replica with ``flush="interval"`` whose machine went down."""
+"""The fault that a replica with ``flush="interval"`` reports after its machine went down."""
 
 
 UNREACHABLE: Final = "unreachable"
@@ -404,25 +458,27 @@ SNAPSHOT_WAITS: Final = "snapshot waits"
 SNAPSHOT: Final = "snapshot"
 READING: Final = "reading"
 SENDING: Final = "sending"
-"""What a leader does about a follower that is behind."""
+"""The replication states that a leader reports for a lagging follower."""
 
 
 class FollowerRow(Struct, frozen=True):
-    """A follower that is behind, as its leader sees it."""
+    """The status of a lagging follower, as its leader sees it."""
 
     broker: int
     state: str
     behind: int
-    """Committed entries that it has not acknowledged; -1: it has acknowledged nothing to this leader."""
+    """The number of committed entries that the follower has not acknowledged, or -1 if it has acknowledged
+    nothing to this leader.
+    """
     is_new: bool = False
-    """It does not vote yet."""
+    """True if the follower is a new replica that does not vote yet."""
     in_flight_bytes: int = 0
     snapshot_sent: int = 0
     snapshot_bytes: int = 0
 
 
 class ReplicaRow(Struct, frozen=True):
-    """One replica as its own broker sees it."""
+    """The status of one replica, as its own broker sees it."""
 
     topic: str
     partition: int
@@ -430,10 +486,10 @@ class ReplicaRow(Struct, frozen=True):
     role: str
     term: int
     leader: int
-    """Broker id; -1: unknown."""
+    """The leader's broker id, or -1 if it is unknown."""
     start_offset: int
     end_offset: int
-    """After the last record in the log, whether committed or not."""
+    """The offset after the last record in the log, whether that is committed or not."""
     committed_offset: int
     last_index: int
     commit_index: int
@@ -441,70 +497,87 @@ class ReplicaRow(Struct, frozen=True):
     durable_index: int
     voters: list[int]
     lagging: list[int] = []
-    """On a leader: broker ids whose replicas are not up to date."""
+    """On a leader, the ids of the brokers whose replicas are not up to date."""
     fault: str = ""
-    """Why the replica is out of service; empty if it is not."""
+    """Why the replica is out of service, or an empty string if it is in service."""
     markers: int = 0
-    """Number of its offsets that have no record: transaction markers, and what compaction has removed."""
+    """The number of offsets that hold no record, because they are transaction markers or were removed by
+    compaction.
+    """
     clean_bytes: int = 0
-    """Bytes of the records that the last compaction has left."""
+    """The size in bytes of the records that the last compaction kept."""
     dirty_bytes: int = 0
-    """Bytes that were written since, in a compacted topic."""
+    """In a compacted topic, the bytes written since the last compaction."""
     size_bytes: int = 0
-    """Bytes of the log on disk."""
+    """The size of the log on disk, in bytes."""
     missing: list[tuple[int, int]] = []
-    """(first offset, the one after the last) of records that are damaged or lost here and that no other
-    replica has."""
+    """The [start, end) offset ranges of records that are damaged or lost on this replica, and that no other
+    replica has.
+    """
     followers: Sequence[FollowerRow] = ()
-    """On a leader: those of ``lagging``."""
+    """On a leader, the details of each follower in ``lagging``."""
 
 
 class BrokerStatusResponse(Struct, frozen=True):
     broker: BrokerRow
     replicas: list[ReplicaRow]
     clients: list[str]
-    """Client ids of the connected clients."""
+    """The client ids of the connected clients."""
     version: str
     started_ms: int
     totals: dict[str, int] = {}
-    """Counters since its start (``raftlog.telemetry.counters``)."""
+    """The broker's counters since it started (``raftlog.telemetry.counters``)."""
     storage_fault: str = ""
-    """Why it cannot write to its disk; empty if it can."""
+    """Why the broker cannot write to its disk, or an empty string if it can."""
     free_bytes: int = -1
-    """Free bytes on its device; -1: unknown."""
+    """The free bytes on the broker's device, or -1 if that is unknown."""
     certificate_expires_ms: int = 0
-    """When the certificate in its files expires; 0: it has none."""
+    """When the broker's certificate file expires, or 0 if it has none."""
     archive_fault: str = ""
-    """Why it could not write to the archive; empty: it could, or there is none."""
+    """Why the broker could not write to the archive. The string is empty if it could, or if there is no
+    archive.
+    """
     unsaved_s: int = -1
-    """For how many seconds the archive lacks what was acknowledged, as far as it knows; -1: there is none."""
+    """The number of seconds of acknowledged writes that the archive lacks, as far as the broker knows. The
+    value is -1 if there is no archive.
+    """
     left_out: int = 0
-    """How many partitions lack their newest records there, because they have no leader."""
+    """The number of partitions whose newest records are missing from the archive because they have no
+    leader.
+    """
     archive_taken_by: str = ""
-    """Id of the cluster that has gone on from the archive; empty: none has."""
+    """The id of another cluster that has taken over the archive, or an empty string if none has."""
     archive_missing: list[str] = []
-    """What it knows to be missing in the archive."""
+    """The objects that the broker knows to be missing from the archive."""
     archive_rewritten: list[str] = []
-    """What was missing there, and was written again within the last hour."""
+    """The archive objects that were missing and have been rewritten within the last hour."""
     archive_unremoved: str = ""
-    """Why the store does not remove what nobody needs any more; empty: it does."""
+    """Why unneeded objects cannot be removed from the archive's store, or an empty string if they can."""
     archive: str = ""
-    """URL of the cluster's folder in the archive."""
+    """The URL of the cluster's folder in the archive."""
     archive_claimed_s: int = -1
-    """So long ago the cluster last said there that it runs; -1: unknown."""
+    """The seconds since the cluster last recorded in the archive that it is running, or -1 if that is
+    unknown.
+    """
     knows_no_cut: bool = False
-    """It has had part in none since its start, from which ``unsaved_s`` counts then."""
+    """True if the broker has not taken part in an archive cut (cluster snapshot) since it started.
+    ``unsaved_s`` is then measured from its start.
+    """
     disk_wait_ms: int = 0
-    """How long its oldest append has waited for the disk."""
+    """How long the broker's oldest pending append has been waiting for the disk."""
     controller_silent_s: int = -1
-    """So long ago a controller last asked it anything; -1: none has."""
+    """The seconds since the broker last received a request from a controller, or -1 if it never has."""
     settings: dict[str, Any] | None = None
-    """Its settings that were set explicitly, without what may be secret in addresses; None: it does not
-    say."""
+    """The broker's explicitly configured settings, with possible secrets removed from addresses. The value is
+    None if the broker does not report them.
+    """
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):
-    """``topics``: names; None for all replicas, including that of the metadata group; [] for none."""
+    """Requests the status of a broker and of its replicas of the named ``topics``.
+
+    None selects all replicas, including that of the metadata group. An empty list selects no replicas.
+    """
 
     topics: list[str] | None = None
 
@@ -514,8 +587,8 @@ class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):
 
 # -- groups --------------------------------------------------------------------------------------------------
 
-# All of these go to the leader of the ``__groups`` partition (topic_id, partition) to which the group's name
-# hashes.
+# All group requests go to the leader of the ``__groups`` partition (topic_id, partition) to which the group's
+# name hashes.
 
 JOIN_EPOCH: Final = 0
 LEAVE_EPOCH: Final = -1
@@ -524,61 +597,73 @@ NO_MEMBER: Final = ""
 
 class GroupHeartbeatResponse(Struct, frozen=True):
     member_epoch: int
-    """The epoch to name in offset commits from now on. LEAVE_EPOCH: the member has left, as it asked."""
+    """The epoch that the member must use in offset commits from now on. LEAVE_EPOCH confirms that the member
+    has left as requested.
+    """
     revision: int
-    """Number of the assignment. The member sends it back once it has carried the assignment out."""
+    """The revision number of the assignment. The member echoes it once it has applied the assignment."""
     assigned: dict[bytes, tuple[int, ...]] | None
-    """Topic id -> all partitions of the member; None: unchanged."""
+    """All partitions that are assigned to the member, by topic id. The value is None if the assignment has
+    not changed.
+    """
     heartbeat_ms: int
-    """The next heartbeat must follow within this time."""
+    """The member must send its next heartbeat within this time."""
     in_place: bool = True
-    """Whether the member has its whole share, and neither it nor others must release partitions first. True
-    if the coordinator's release does not send this field."""
+    """Whether the member has its full target assignment, so that neither it nor other members still have to
+    release partitions. This defaults to True for coordinators whose release does not send the field.
+    """
 
 
 class GroupHeartbeatRequest(Request[GroupHeartbeatResponse], frozen=True):
-    """Join a group (JOIN_EPOCH), remain in it, or leave it (LEAVE_EPOCH) (KIP-848). Every heartbeat contains
-    everything that the member wants, so lost, late or repeated ones are harmless."""
+    """Joins a consumer group (JOIN_EPOCH), stays in it, or leaves it (LEAVE_EPOCH), as in KIP-848.
+
+    Every heartbeat carries the member's full desired state, so lost, late or duplicated heartbeats are
+    harmless.
+    """
 
     topic_id: bytes
     partition: int
     group_id: str
     member_id: str
-    """Chosen by the client; unique, and new for each time it joins."""
+    """A unique id that the client chooses anew each time it joins."""
     member_epoch: int
-    """From the newest response."""
+    """The member epoch from the latest response."""
     revision: int
-    """Of the newest assignment that the member has carried out: it neither reads nor commits any other
-    partitions."""
+    """The revision of the latest assignment that the member has applied. It no longer reads or commits any
+    partitions outside that assignment.
+    """
     topics: tuple[str, ...]
-    """Names, sorted."""
+    """The sorted names of the subscribed topics."""
     session_timeout_ms: int
     rebalance_timeout_ms: int
     client_id: str = ""
     assignor: str = "uniform"
-    """The group uses that of the newest member."""
+    """The partition assignor. The group uses the assignor of its newest member."""
     wait_ms: int = 0
-    """The coordinator may wait this long for a change before it answers."""
+    """How long the coordinator may wait for a change before it responds."""
 
     api = 40
     response = GroupHeartbeatResponse
 
 
 class GroupOffset(Struct, frozen=True):
-    """A position in one partition."""
+    """A consumer group's committed offset in one partition."""
 
     topic_id: bytes
     partition: int
     offset: int
-    """Of the next record to read."""
+    """The offset of the next record to read."""
     leader_epoch: int = -1
-    """Of the last record read; -1: unknown."""
+    """The leader epoch of the last record read, or -1 if it is unknown."""
     metadata: str = ""
 
 
 class OffsetCommitRequest(Request[Empty], frozen=True):
-    """Commit offsets, as a member for its own partitions; or as NO_MEMBER with LEAVE_EPOCH, for a group
-    without members."""
+    """Commits a group's offsets.
+
+    A member commits for its own partitions. For a group without members, the request uses NO_MEMBER and
+    LEAVE_EPOCH.
+    """
 
     topic_id: bytes
     partition: int
@@ -587,9 +672,10 @@ class OffsetCommitRequest(Request[Empty], frozen=True):
     member_epoch: int
     offsets: list[GroupOffset]
     order: int = 0
-    """Number of the commit, which grows with each commit of the member's client (0: none). After a reconnect,
-    a repeated older commit may arrive after a newer one: this number tells it from a commit that deliberately
-    goes back."""
+    """A sequence number that increases with each commit of the member's client, or 0 if there is none. After
+    a reconnect, a resent older commit may arrive after a newer one. This number distinguishes it from a
+    commit that rewinds on purpose.
+    """
 
     api = 41
     response = Empty
@@ -597,11 +683,13 @@ class OffsetCommitRequest(Request[Empty], frozen=True):
 
 class OffsetFetchResponse(Struct, frozen=True):
     offsets: list[GroupOffset]
-    """Partitions without a committed offset are left out."""
+    """The committed offsets. Partitions without one are omitted."""
 
 
 class OffsetFetchRequest(Request[OffsetFetchResponse], frozen=True):
-    """``partitions``: (topic id, partition); None for all."""
+    """Requests a group's committed offsets. ``partitions`` lists (topic id, partition) pairs, or is None for
+    all partitions.
+    """
 
     topic_id: bytes
     partition: int
@@ -618,8 +706,9 @@ class MemberRow(Struct, frozen=True):
     host: str
     epoch: int
     state: str
-    """"stable", "unrevoked" (has to release partitions) or "unreleased" (waits for others to release
-    some)."""
+    """The member's state: "stable", "unrevoked" (it has to release partitions) or "unreleased" (it is waiting
+    for other members to release some).
+    """
     topics: tuple[str, ...]
     assigned: dict[bytes, tuple[int, ...]]
     target: dict[bytes, tuple[int, ...]]
@@ -628,25 +717,28 @@ class MemberRow(Struct, frozen=True):
 class GroupRow(Struct, frozen=True):
     group_id: str
     state: str
-    """"empty", "reconciling" or "stable"."""
+    """The group's state: "empty", "reconciling" or "stable"."""
     epoch: int
     assignor: str
     members: list[MemberRow]
     offsets: list[GroupOffset]
     pending: list[tuple[bytes, int]] = []
-    """(topic id, partition) for which an open transaction has pending offsets."""
+    """The (topic id, partition) pairs for which an open transaction has pending offsets."""
     protocol: str = "consumer"
-    """"consumer" (KIP-848), or "classic": the members assign the partitions among themselves, and
-    ``assignor`` is the one that they have chosen."""
+    """The group protocol: "consumer" (KIP-848) or "classic". In a classic group the members assign the
+    partitions themselves, and ``assignor`` is the one that they have chosen.
+    """
 
 
 class DescribeGroupsResponse(Struct, frozen=True):
     groups: list[GroupRow]
-    """Unknown groups are missing."""
+    """The requested groups. Unknown groups are omitted."""
 
 
 class DescribeGroupsRequest(Request[DescribeGroupsResponse], frozen=True):
-    """``groups``: names; None for all of this partition, without their offsets."""
+    """Describes the named ``groups``. With None, it describes all groups of this coordinator partition,
+    without their offsets.
+    """
 
     topic_id: bytes
     partition: int
@@ -657,7 +749,7 @@ class DescribeGroupsRequest(Request[DescribeGroupsResponse], frozen=True):
 
 
 class DeleteGroupRequest(Request[Empty], frozen=True):
-    """Delete a group without members, with its offsets."""
+    """Deletes a group that has no members, together with its offsets."""
 
     topic_id: bytes
     partition: int
@@ -668,8 +760,11 @@ class DeleteGroupRequest(Request[Empty], frozen=True):
 
 
 class StageOffsetsRequest(Request[Empty], frozen=True):
-    """Offsets that take effect when the transaction of (producer_id, producer_epoch) commits (Kafka's
-    TxnOffsetCommit). The group must have been added to the transaction."""
+    """Adds offsets that take effect when the transaction of (producer_id, producer_epoch) commits, like
+    Kafka's TxnOffsetCommit.
+
+    The group must already have been added to the transaction.
+    """
 
     topic_id: bytes
     partition: int
@@ -681,17 +776,18 @@ class StageOffsetsRequest(Request[Empty], frozen=True):
     offsets: list[GroupOffset]
     before: CommittedBefore | None = None
     order: int = 0
-    """As in OffsetCommitRequest."""
+    """The commit's sequence number, which detects stale retries as in OffsetCommitRequest."""
     transactional_id: str = ""
-    """The producer's, by which its coordinator is found."""
+    """The producer's transactional id, which is used to find its transaction coordinator."""
 
     api = 45
     response = Empty
 
 
 class DeleteOffsetsRequest(Request[Empty], frozen=True):
-    """Delete committed offsets of these (topic id, partition), except of topics that a member is subscribed
-    to."""
+    """Deletes a group's committed offsets for the given (topic id, partition) pairs, except in topics that a
+    member is subscribed to.
+    """
 
     topic_id: bytes
     partition: int
@@ -703,49 +799,57 @@ class DeleteOffsetsRequest(Request[Empty], frozen=True):
 
 
 class OneWay(Protocol):
-    """A message without a response: its class is in ``catalogue.ONE_WAY``."""
+    """A message that gets no response. Its class must be listed in ``catalogue.ONE_WAY``."""
 
     @property
     def api(self) -> int:
-        """Its number."""
+        """The message's API number."""
 
 
 # -- between brokers -----------------------------------------------------------------------------------------
 
 
 class Leads(Struct, frozen=True):
-    """What a broker has said of itself, as another one passes it on."""
+    """A broker's Kafka address and the partitions that it leads, as relayed by another broker."""
 
     incarnation: int
     kafka: tuple[str, int]
-    """(host, port) at which Kafka clients reach this incarnation."""
+    """The (host, port) at which Kafka clients reach this incarnation of the broker."""
     leads: dict[bytes, dict[int, int]]
-    """Topic id -> partition -> term."""
+    """The partitions that the broker leads, as a map from topic id and partition to the term."""
 
 
 class Addresses(Struct, frozen=True):
-    """One-way: the addresses of brokers, broker id -> (incarnation, host, port). The highest incarnation
-    counts."""
+    """A one-way message with broker addresses and, for Kafka clients, partition leaders.
+
+    ``brokers`` maps a broker id to (incarnation, host, port). The highest incarnation (broker epoch) wins.
+    """
 
     brokers: dict[int, tuple[int, str, int]]
     kafka: tuple[str, int] | None = None
-    """(host, port) at which Kafka clients reach the sender."""
+    """The (host, port) at which Kafka clients reach the sender."""
     leads: dict[bytes, dict[int, int]] = {}
-    """What the sender leads: topic id -> partition -> term. It is complete in the first message of a
-    connection, and news afterwards."""
+    """The partitions that the sender leads, as a map from topic id and partition to the term. The first
+    message on a connection lists all of them, and later messages list only changes.
+    """
     kafka_others: dict[int, tuple[str, int]] = {}
-    """Where Kafka clients reach the others that the sender knows, in the first message of a connection. Some
-    of them may be down, and a new broker has never heard them."""
+    """The Kafka addresses of the other brokers that the sender knows, sent in the first message on a
+    connection. Some of those brokers may be down, so a new broker cannot learn their addresses directly.
+    """
     relayed: dict[int, Leads] = {}
-    """From a voter of the metadata: by broker id, for those that have no connection to that broker."""
+    """Updates from other brokers, by broker id. A metadata voter relays them to recipients that have no
+    connection to those brokers.
+    """
 
     api: ClassVar[int] = 30
 
 
 class RaftMessages(Struct, frozen=True):
-    """One-way: Raft messages for replicas of the receiving broker, encoded by
-    ``raftlog.broker.replication.message_codec``; the payload has the entries of each AppendRequest, in order,
-    with these ``lengths``."""
+    """A one-way message that carries Raft messages for replicas on the receiving broker.
+
+    ``raftlog.broker.replication.message_codec`` does the encoding. The payload holds the entries of each
+    AppendRequest in order, and ``lengths`` gives their sizes.
+    """
 
     messages: list[Any]
     lengths: list[int]
@@ -757,28 +861,38 @@ OFTEN: Final = 0
 CALMLY: Final = 1
 RARELY: Final = 2
 NEVER: Final = 3
-"""Paces of heartbeats: one in each heartbeat interval, two or one in each election timeout, and none."""
+"""The heartbeat rates between brokers, from fastest to slowest: once per heartbeat interval, twice per
+election timeout, once per election timeout, and never.
+"""
 
 
 class BrokerHeartbeat(Struct, frozen=True):
-    """One-way, at a steady pace: this broker is alive, and so are its replicas except those named (replica
-    ids). Quiet groups rely on it."""
+    """A periodic one-way message which says that the sender is alive, and so are its replicas except those in
+    ``retired``.
+
+    Quiesced Raft groups rely on it instead of their own heartbeats.
+    """
 
     retired: list[int] = []
     full: bool = False
-    """Its device is full: it should not lead if another replica can."""
+    """True if the sender's device is full, so that it should not lead if another replica can."""
     sent_ms: int = 0
-    """All that the sender had to send by then, by its own clock, is sent. 0: it does not say."""
+    """The sender has sent everything that it had to send by this time, on its own clock. The value is 0 if
+    the sender does not report this.
+    """
     answered_ms: int = 0
-    """The newest ``sent_ms`` of the receiver such that all that came before it is answered, or never will
-    be."""
+    """The newest ``sent_ms`` from the receiver's heartbeats such that every message that arrived before it
+    has either been answered or never will be.
+    """
     wanted: int = OFTEN
-    """At which pace the sender needs the receiver's heartbeats."""
+    """The rate at which the sender needs heartbeats from the receiver."""
     pause_ms: int = 0
-    """The next one may come so much later than after a heartbeat interval."""
+    """The additional time, beyond one heartbeat interval, that may pass before the sender's next
+    heartbeat.
+    """
     is_transient: bool = False
-    """Its node may be taken away at any time."""
+    """True if the sender's node may be preempted at any time."""
     away: list[int] | None = None
-    """From a voter of the metadata: the brokers that it cannot reach."""
+    """The brokers that the sender cannot reach, or None if the sender is not a metadata voter."""
 
     api: ClassVar[int] = 32

@@ -1,7 +1,9 @@
-"""Rpcs with which the leader of the metadata group makes a cut; see ``raftlog.broker.hosting.cut_maker``. New
-fields are added at the end, as in ``rpc``.
+"""RPCs with which the metadata leader creates an archive cut (a snapshot of the whole cluster).
 
-Each names the leader's term and the number of its try. Brokers refuse what belongs to an earlier one.
+See ``raftlog.broker.hosting.cut_maker``. As in ``rpc``, new fields are added at the end.
+
+Each request carries the leader's term and the number of its attempt. Brokers reject requests of an earlier
+attempt.
 """
 
 from __future__ import annotations
@@ -12,25 +14,27 @@ from raftlog.net.rpc import Empty, Request, Struct
 
 
 class HoldRequest(Request[Empty], frozen=True):
-    """Let the coordinators and the metadata group's leader apply nothing more."""
+    """Asks a broker to pause its coordinators and the metadata leader, so that they apply no entries during
+    an archive cut.
+    """
 
     term: int
     attempt: int
     hold_ms: int
-    """After this time the broker lets them go by itself."""
+    """After this time, the broker resumes its coordinators by itself."""
 
     api = 80
     response = Empty
 
 
 class MarkedGroup(Struct, frozen=True):
-    """A Raft group that a broker leads."""
+    """The log position that a Raft group's leader has recorded for an archive cut (cluster snapshot)."""
 
     topic_id: bytes
     partition: int
     term: int
     index: int
-    """Of the last log entry that is applied."""
+    """The index of the last applied log entry."""
 
 
 class MarkResponse(Struct, frozen=True):
@@ -38,75 +42,100 @@ class MarkResponse(Struct, frozen=True):
 
 
 class MarkRequest(Request[MarkResponse], frozen=True):
-    """Note how far every group is that the broker leads. It must hold its coordinators."""
+    """Asks a broker to record the log position of every Raft group that it leads. Its coordinators must be
+    paused.
+    """
 
     term: int
     attempt: int
     metadata_index: int
-    """Of the last metadata in the cut. Topics that the broker knows from later ones would be missing."""
+    """The last metadata index that the archive cut includes. A broker with newer metadata may know topics
+    that the cut would lack.
+    """
 
     api = 81
     response = MarkResponse
 
 
 class WantedPiece(Struct, frozen=True):
-    """What the archive lacks of a group."""
+    """Describes what the archive already has of a Raft group's log, so that its leader can upload the
+    rest.
+    """
 
     topic_id: bytes
     partition: int
     last_index: int
-    """Of the log entries that the archive has; 0: none, or all are to be written anew."""
+    """The index of the last log entry in the archive. The value is 0 if there is none, or if all entries are
+    to be rewritten.
+    """
     last_crc: int
     snapshot_index: int
-    """Of the snapshot that the archive has; 0: none."""
+    """The index of the group's snapshot in the archive, or 0 if there is none."""
 
 
 class WriteTailResponse(Struct, frozen=True):
-    """Payload: a msgpack array of [tail, its pieces], as in a cut and in the end of a tail."""
+    """The response to a WriteTailRequest.
+
+    The payload is a msgpack array with a [tail, pieces] pair for each uploaded log segment (tail), encoded as
+    in a cut and in the footer of a tail.
+    """
 
     unreadable: tuple[tuple[bytes, int], ...] = ()
-    """(topic id, partition) of those whose logs are damaged. They have all that is before the damage."""
+    """The (topic id, partition) of each group whose log is damaged. The upload contains its entries up to the
+    damage.
+    """
 
 
 class WriteTailRequest(Request[WriteTailResponse], frozen=True):
-    """Go on, and write log entries up to the marks. The answer says also that the broker has held its
-    coordinators until this request came, and that they still lead.
+    """Asks a broker to resume its coordinators, and to upload log entries up to the positions that it
+    recorded.
+
+    A successful response also confirms that the coordinators stayed paused until this request arrived, and
+    that they still lead.
     """
 
     term: int
     attempt: int
     wanted: tuple[WantedPiece, ...]
     is_cut: bool
-    """False: there is no cut this time, and nothing to write."""
+    """False if this attempt at an archive cut was aborted, so that there is nothing to upload."""
     archive: str = ""
-    """URL of the folder in which the cut is made; empty: it is not said."""
+    """The URL of the archive folder in which the cut is being created, or an empty string if it is not
+    specified.
+    """
 
     api = 82
     response = WriteTailResponse
 
 
 class ArchivedRequest(Request[Empty], frozen=True):
-    """A cut with these marks is in the archive."""
+    """Tells a broker that the cut (cluster snapshot) with the positions of this attempt is now in the
+    archive.
+    """
 
     term: int
     attempt: int
     number: int
-    """Of the cut."""
+    """The sequence number of the archive cut (cluster snapshot)."""
     oldest: int
-    """Number of the oldest cut that is kept."""
+    """The number of the oldest archive cut (cluster snapshot) that is retained."""
     taken_by: str = ""
-    """There is no such cut: the cluster with this id has gone on from the archive."""
+    """If not empty, no cut was created, because the cluster with this id has taken over the archive."""
     left_out: int = 0
-    """Of how many partitions it has nothing new."""
+    """The number of partitions whose newest records are missing from the archive cut."""
     taken: int = -1
-    """Number of the cut with which this cluster took the archive; -1: unknown."""
+    """The number of the cut (cluster snapshot) with which this cluster took over the archive, or -1 if it is
+    unknown.
+    """
 
     api = 83
     response = Empty
 
 
 class WantCutRequest(Request[Empty], frozen=True):
-    """Ask the metadata group's leader for a cut soon, because somebody waits for it."""
+    """Asks the metadata leader to create an archive cut (cluster snapshot) soon, because a client is waiting
+    for one.
+    """
 
     api = 88
     response = Empty

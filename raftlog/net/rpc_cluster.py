@@ -1,4 +1,4 @@
-"""Rpcs that change a running cluster, and those of the controller, which carries the changes out.
+"""RPCs that change a running cluster, and the RPCs of the controller, which carries out those changes.
 
 As in ``rpc``, new fields are added at the end.
 """
@@ -11,26 +11,33 @@ from raftlog.net.rpc import BrokerRow, Request, Struct
 
 
 class ImageResponse(Struct, frozen=True):
-    """Payload: a snapshot of the metadata, or the entries that the sender lacks; empty if it lacks none."""
+    """The response to an ImageRequest.
+
+    The payload is a snapshot of the metadata, or the log entries that the requester lacks. It is empty if the
+    requester is up to date.
+    """
 
     version: int
-    """Applied index of the metadata group at its leader."""
+    """The applied index of the metadata group on its leader."""
     heard: list[int]
-    """Brokers that it reaches and hears, including itself."""
+    """The brokers that the metadata leader can reach and gets heartbeats from, including itself."""
     voters: tuple[int, ...] = ()
-    """Brokers that vote in the metadata group."""
+    """The brokers that are voters of the metadata group."""
     term: int = 0
     are_entries: bool = False
-    """The payload has frames of the metadata's log."""
+    """True if the payload holds entries of the metadata log rather than a snapshot."""
 
 
 class ImageRequest(Request[ImageResponse], frozen=True):
-    """From a controller to the leader of the metadata group: send the metadata, unless it is still at index
-    ``known``."""
+    """A controller's request to the metadata leader for the current metadata, unless that is still at index
+    ``known``.
+    """
 
     known: int
     term: int = 0
-    """Of the leader that has sent these. Only that one answers with entries."""
+    """The term of the leader from which the controller got its metadata. Only that leader responds with log
+    entries instead of a snapshot.
+    """
 
     api = 21
     response = ImageResponse
@@ -42,21 +49,23 @@ UNCHANGED: Final = -1
 class AlterTopicResponse(Struct, frozen=True):
     version: int
     partitions: int
-    """How many there are now."""
+    """The topic's number of partitions after the change."""
 
 
 class AlterTopicRequest(Request[AlterTopicResponse], frozen=True):
-    """To the leader of the metadata group: add partitions to a topic, or change its replication factor."""
+    """Asks the metadata leader to add partitions to a topic, or to change its replication factor."""
 
     name: str
     partitions: int = UNCHANGED
-    """Number of partitions afterwards. New ones are created at once."""
+    """The new total number of partitions. New partitions are created immediately."""
     replication_factor: int = UNCHANGED
-    """0 means "auto". The controller adds or removes the replicas later."""
+    """The new replication factor, where 0 means "auto". The controller adds or removes the replicas later."""
     allow_key_reorder: bool = False
-    """Confirms that records of one key may be in two partitions from now on."""
+    """True if the caller accepts that records with the same key may be in two different partitions from now
+    on.
+    """
     assignment: tuple[tuple[int, ...], ...] = ()
-    """Of the new partitions, as in CreateTopicRequest."""
+    """The broker ids for each new partition, as in CreateTopicRequest."""
 
     api = 22
     response = AlterTopicResponse
@@ -65,17 +74,17 @@ class AlterTopicRequest(Request[AlterTopicResponse], frozen=True):
 class ConfigureTopicResponse(Struct, frozen=True):
     version: int
     config: dict[str, Any]
-    """All settings that are set explicitly now."""
+    """All of the topic's explicitly configured settings after the change."""
 
 
 class ConfigureTopicRequest(Request[ConfigureTopicResponse], frozen=True):
-    """To the leader of the metadata group: change settings of a topic."""
+    """Asks the metadata leader to change a topic's settings."""
 
     name: str
     config: dict[str, Any]
-    """Setting -> value; None: its default."""
+    """The new values by setting name. A value of None resets the setting to its default."""
     replace: bool = False
-    """Settings that are not named get their defaults, except those that cannot change."""
+    """If True, settings that are not listed are reset to their defaults, except for immutable ones."""
 
     api = 25
     response = ConfigureTopicResponse
@@ -90,8 +99,9 @@ class DeleteRecordsResponse(Struct, frozen=True):
 
 
 class DeleteRecordsRequest(Request[DeleteRecordsResponse], frozen=True):
-    """To the leader of the partition: delete its records below ``offset``; OFFSET_END: all that are
-    committed."""
+    """Asks a partition's leader to delete the records below ``offset``. OFFSET_END deletes all committed
+    records.
+    """
 
     topic_id: bytes
     partition: int
@@ -106,7 +116,7 @@ class DrainResponse(Struct, frozen=True):
 
 
 class DrainRequest(Request[DrainResponse], frozen=True):
-    """To the leader of the metadata group: move all replicas away from these brokers, or stop doing so."""
+    """Asks the metadata leader to start or stop moving all replicas off the given brokers."""
 
     brokers: list[int]
     draining: bool
@@ -116,36 +126,38 @@ class DrainRequest(Request[DrainResponse], frozen=True):
 
 
 class LedRow(Struct, frozen=True):
-    """A partition that a broker leads."""
+    """The status of one partition that a broker leads, as reported to the controller."""
 
     replica_id: int
-    """Of the leader."""
+    """The replica id of the leader."""
     voters: tuple[int, ...]
-    """Replica ids of the configuration in force."""
+    """The replica ids of the voters in the current configuration."""
     bytes: int
-    """Approximate size of a replica on disk."""
+    """The approximate size of one replica on disk."""
     changes: bool
-    """Whether the configuration is joint or has learners."""
+    """True if a membership change is in progress: the configuration is joint or has learners."""
 
 
 class ReportResponse(Struct, frozen=True):
     broker: BrokerRow
     leads: list[LedRow]
-    """Empty if ``digest`` is the known one."""
+    """The partitions that the broker leads. The list is empty if ``digest`` equals the one in the request."""
     digest: bytes = b""
-    """Of what the broker leads, with rough sizes."""
+    """A hash of the partitions that the broker leads and their approximate sizes."""
     held_bytes: int = 0
     free_bytes: int | None = None
-    """What the archive has too counts as free, and not as held."""
+    """The free space on the broker's device. Data that is also in the archive counts as free, and not towards
+    ``held_bytes``.
+    """
     processor_ms: int = 0
-    """Processor time of its process so far."""
+    """The CPU time that the broker's process has used so far."""
 
 
 class ReportRequest(Request[ReportResponse], frozen=True):
-    """From a controller to each broker: which partitions do you lead?"""
+    """A controller's request to a broker to report the partitions that it leads."""
 
     known: bytes = b""
-    """The digest of its last answer."""
+    """The digest from the broker's previous response."""
 
     api = 24
     response = ReportResponse

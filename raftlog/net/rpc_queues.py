@@ -1,8 +1,9 @@
-"""Rpcs of queues of tasks: from workers to the leaders of a topic's partitions.
+"""RPCs for task queues, which workers send to the leaders of a topic's partitions.
 
-A *worker* is a process that takes tasks, under an id that it has made up. It keeps one TakeTasks open at each
-broker from which it has tasks. That is its sign of life, and tells it of tasks that it has lost. Sets of
-offsets are numbers (skip, take, skip, take, …), as :class:`raftlog.record.runs.Runs` packs them.
+A *worker* is a process that takes tasks, under an id that it has generated itself. It keeps one TakeTasks
+request open at each broker from which it holds tasks. That request serves as its heartbeat, and tells it
+about tasks that it has lost. Sets of offsets are run-length encoded as (skip, take, skip, take, …), as packed
+by :class:`raftlog.record.runs.Runs`.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from raftlog.net.rpc import CommittedBefore, Request, Struct, WireError
 from raftlog.record.runs import PackedRuns, Runs
 
 NO_WORKER: Final = ""
-"""Whoever cancels tasks has none of them."""
+"""The worker id for requests that cancel tasks, since the caller does not hold those tasks."""
 NO_TASK: Final = -1
 UNBEGUN_MS: Final = 3_000
 RATE_MIN: Final = 1e-6
@@ -23,140 +24,162 @@ NOTE_CHARS_MAX: Final = 200
 
 
 def transactional_id_of(group: str, worker: str) -> str:
-    """The id of the transactions in which a worker ends tasks."""
+    """Return the transactional id under which a worker settles its tasks."""
     return f"{group[:200]}-{worker}"
 
 
 class HeldTasks(Struct, frozen=True):
-    """What a worker has of a partition, for a leader that may not know it."""
+    """The tasks of one partition that a worker holds, reported to a leader that may not know about them."""
 
     partition: int
     tasks: list[tuple[int, PackedRuns]]
-    """(attempt, the tasks that are in it)."""
+    """The held tasks, as pairs of an attempt number and the offsets of the tasks in that attempt."""
     newest_term: int = -1
-    """Term of the newest of these records, by which a truncated log is detected."""
+    """The term of the newest of these tasks' records, which is used to detect log truncation."""
 
     def named(self) -> Runs:
-        """The tasks of all attempts; raises ValueError if these are no sets of offsets."""
+        """Return the offsets of the tasks of all attempts. Raises ValueError if the packed offsets are
+        invalid.
+        """
         return Runs(sorted(each for _, packed in self.tasks for each in Runs.unpack(packed)))
 
 
 class TakenTasks(Struct, frozen=True):
-    """Tasks of one partition."""
+    """The tasks of one partition that are delivered to a worker, and updates about the tasks that it already
+    holds.
+    """
 
     partition: int
     tasks: PackedRuns = ()
-    """They are the worker's from now on."""
+    """The offsets of the tasks that now belong to the worker."""
     length: int = 0
-    """Bytes of this partition's frames in the payload. Partitions are in the order of the answer. The frames
-    hold whole batches, and so records that are not the worker's."""
+    """The number of payload bytes that hold this partition's log entries. Partitions appear in the order of
+    the response. The entries contain whole batches, so they may include records that are not this worker's
+    tasks.
+    """
     failed: Sequence[tuple[int, int]] = ()
-    """(offset, how often the task has failed) for those of them that have."""
+    """The (offset, number of failures) of each delivered task that has failed before."""
     lost: PackedRuns = ()
-    """Tasks that are not the worker's any more."""
+    """The tasks that no longer belong to the worker."""
     error: WireError | None = None
-    """The broker does not lead the partition any more: the worker tells the new leader what it has."""
+    """Set if the broker no longer leads the partition. The worker must then report the tasks that it holds to
+    the new leader.
+    """
     is_suspect: bool = False
-    """The only task here may have killed its last worker."""
+    """True if the single task delivered here may have crashed its previous worker."""
 
 
 class TakeTasksResponse(Struct, frozen=True):
     partitions: list[TakenTasks]
-    """Those with news."""
+    """The partitions that have new tasks or other updates for the worker."""
     more: bool = False
-    """There are more tasks here that nobody has."""
+    """True if this broker has more tasks that no worker holds."""
     gone: Sequence[str] = ()
-    """Workers that were lost, and whose users may write in their transactions. Whoever hears it ends these,
-    which hold up results."""
+    """The ids of lost workers that may have left open transactions with user writes. The worker that receives
+    this list ends those transactions, because they block results.
+    """
     waited_ms: int = -1
-    """How long the request has been at the broker. -1: the broker knows no field of a request behind
-    ``by_key``."""
+    """How long the request waited at the broker. The value is -1 if the broker's release does not support the
+    request's fields after ``by_key``.
+    """
     takes_results: bool = False
-    """Whether all brokers know ``SettledTasks.results``."""
+    """True if all brokers support ``SettledTasks.results``."""
 
 
 class TakeTasksRequest(Request[TakeTasksResponse], frozen=True):
-    """Wait up to ``wait_ms`` for tasks of any partition that the broker leads. The worker's next request ends
-    the wait of the one before. A queue that does not exist yet begins at the first record."""
+    """Waits up to ``wait_ms`` for tasks from any partition that the broker leads.
+
+    The worker's next request ends the wait of the previous one. A queue that does not exist yet is created,
+    starting at the first record.
+    """
 
     topic_id: bytes
     group_id: str
     worker: str
     room: int
-    """The most tasks that the worker wants; 0: only news of those that it has. -1: it leaves, and gives back
-    what it has without having begun it."""
+    """The maximum number of tasks that the worker wants. With 0, it only wants updates about the tasks that
+    it holds. With -1, it leaves and releases the tasks that it has not started.
+    """
     bytes_max: int
-    """Soft limit for the records."""
+    """A soft limit on the size of the returned records."""
     wait_ms: int
     limit_ms: int = 0
-    """Tasks that are not finished after this time go to others; 0: there is no limit."""
+    """Tasks that are not finished within this time are redelivered to other workers. 0 means no limit."""
     held: Sequence[HeldTasks] = ()
-    """Once on each new connection, and to each new leader."""
+    """The tasks that the worker already holds. They are sent once on each new connection and to each new
+    leader.
+    """
     by_key: bool = False
-    """One task of a key at a time, in the order of the log."""
+    """If True, only one task per key runs at a time, in log order."""
     by_priority: bool = False
-    """Tasks of a higher priority first."""
+    """If True, tasks with a higher priority are delivered first."""
     rate: float = 0.0
-    """So many tasks of the whole queue are given out in a second; 0: there is no limit."""
+    """The maximum number of tasks per second that the whole queue delivers. 0 means no limit."""
     key_rate: float = 0.0
-    """The same for those of one key."""
+    """The maximum number of tasks per second that are delivered for one key. 0 means no limit."""
     reports: bool = False
-    """The worker says which tasks it begins. The others go back after :data:`UNBEGUN_MS`, without a word."""
+    """True if the worker reports each task that it starts. Tasks that it has not started within
+    :data:`UNBEGUN_MS` are silently released.
+    """
 
     api = 84
     response = TakeTasksResponse
 
 
 class SettledTasks(Struct, frozen=True):
-    """The outcome of tasks of one partition."""
+    """The outcomes of a worker's tasks in one partition."""
 
     partition: int
     done: PackedRuns = ()
     returned: Sequence[tuple[int, int, int]] = ()
-    """(offset, how often the task has failed, milliseconds until it is given out again). If the number is the
-    one with which the worker got it, the task was not begun."""
+    """The (offset, number of failures, redelivery delay in ms) of each released task. If the number of
+    failures is the same as at delivery, the task was not started.
+    """
     newest_term: int = -1
-    """As in HeldTasks."""
+    """The term of the newest of these tasks' records, which is used to detect log truncation."""
     results: Sequence[tuple[int, bytes]] = ()
-    """(offset, result) for those of ``done`` that have one. The leader writes them to their topic."""
+    """The (offset, result) of each task in ``done`` that has a result. The leader writes the results to their
+    topic.
+    """
 
     @property
     def count(self) -> int:
-        """How many ranges and single tasks it names."""
+        """The number of offset ranges and individual tasks in this message."""
         return len(self.done) // 2 + len(self.returned) + len(self.results)
 
 
 class SettledPartition(Struct, frozen=True):
     error: WireError | None = None
     refused: PackedRuns = ()
-    """Tasks that are not the worker's any more, and about which it has changed nothing."""
+    """The tasks that no longer belong to the worker, and that the request therefore left unchanged."""
 
 
 class SettleTasksResponse(Struct, frozen=True):
     partitions: list[SettledPartition]
-    """In the order of the request."""
+    """The result for each partition, in the order of the request."""
 
 
 class SettleTasksRequest(Request[SettleTasksResponse], frozen=True):
-    """Finish tasks, or give them back. The answer comes when that is committed. What is finished already is a
-    success, so the request may be repeated. If the only partition of a request is refused, the answer is the
-    error itself.
+    """Finishes or releases tasks. The response is sent once that is committed.
 
-    With ``producer`` the tasks are finished if this transaction commits. Then it is all of a partition's
-    tasks or none, and the error is TaskLost.
+    Finishing an already finished task succeeds, so the request is safe to retry. If the only partition in a
+    request is rejected, the response is the error itself.
+
+    With ``producer``, the tasks are finished if that transaction commits. Either all of a partition's tasks
+    are then accepted, or none is and the error is TaskLost.
     """
 
     topic_id: bytes
     group_id: str
     worker: str
-    """NO_WORKER cancels tasks, whoever has them."""
+    """The worker's id. With NO_WORKER, the tasks are cancelled regardless of which worker holds them."""
     partitions: list[SettledTasks]
     producer: tuple[int, int] | None = None
-    """(producer id, epoch) of a transaction in which the partitions are enlisted."""
+    """The (producer id, epoch) of a transaction to which the partitions have been added."""
     before: CommittedBefore | None = None
-    """The producer's previous transaction, as with records."""
+    """States that the producer's previous transaction has committed, as in a produce request."""
     transactional_id: str = ""
-    """The producer's, by which its coordinator is found."""
+    """The producer's transactional id, which is used to find its transaction coordinator."""
 
     api = 85
     response = SettleTasksResponse
@@ -164,54 +187,61 @@ class SettleTasksRequest(Request[SettleTasksResponse], frozen=True):
 
 class ReportTasksResponse(Struct, frozen=True):
     refused: PackedRuns = ()
-    """Those of the begun tasks that are not the worker's."""
+    """The tasks that were reported as started but do not belong to the worker."""
 
 
 class ReportTasksRequest(Request[ReportTasksResponse], frozen=True):
-    """To the leader of a partition: a worker begins tasks, or has come so far with some. A task that has gone
-    back because it was not begun in time is the worker's again, unless another one has got it."""
+    """Tells a partition's leader that a worker has started tasks, or reports their progress.
+
+    A task that was released because it was not started in time returns to the worker, unless another worker
+    has received it.
+    """
 
     topic_id: bytes
     group_id: str
     worker: str
     partition: int
     begun: list[tuple[int, PackedRuns]]
-    """As ``HeldTasks.tasks``."""
+    """The started tasks, as pairs of an attempt number and offsets, like ``HeldTasks.tasks``."""
     limit_ms: int = 0
-    """As in TakeTasksRequest."""
+    """The time limit for the tasks, as in TakeTasksRequest. 0 means no limit."""
     progress: Sequence[tuple[int, float, str]] = ()
-    """(offset, how much of it is done from 0 to 1, a note)."""
+    """The (offset, fraction done from 0 to 1, note) of each task whose progress is reported."""
 
     api = 120
     response = ReportTasksResponse
 
 
 class TaskMarks(Struct, frozen=True):
-    """One-way, to a broker that has given tasks to a worker: it begins one of them, and others are done. The
-    broker needs that only if the worker falls silent, or is lost: then it finishes these, and leaves that one
-    alone."""
+    """A one-way message from a worker, which says that it is starting one task and has completed others.
+
+    It goes to the broker that delivered the tasks. The broker uses it only if the worker goes silent or is
+    lost. It then finishes the completed tasks, and does not treat the started one as unstarted.
+    """
 
     topic_id: bytes
     group_id: str
     worker: str
     partition: int
     begun: int
-    """The offset, or NO_TASK."""
+    """The offset of the task that the worker is starting, or NO_TASK."""
     done: Sequence[tuple[int, int]] = ()
-    """(partition, offset) of tasks that have no result."""
+    """The (partition, offset) of completed tasks that have no result."""
 
     api = 123
 
 
 class TaskPermitsResponse(Struct, frozen=True):
     count: int
-    """So many tasks may be given out."""
+    """The number of tasks that the requesting broker may deliver."""
     wait_ms: int
-    """After this time."""
+    """How long the requesting broker must wait before it uses the granted permits."""
 
 
 class TaskPermitsRequest(Request[TaskPermitsResponse], frozen=True):
-    """From a broker to the leader of partition 0: it has ``wanted`` tasks of a queue with a rate limit."""
+    """A broker's request to the leader of partition 0 for permits to deliver ``wanted`` tasks of a
+    rate-limited queue.
+    """
 
     topic_id: bytes
     group_id: str
@@ -224,22 +254,24 @@ class TaskPermitsRequest(Request[TaskPermitsResponse], frozen=True):
 
 class FindTaskResponse(Struct, frozen=True):
     offset: int = -1
-    """Of the task; -1: the partition knows none."""
+    """The task's offset, or -1 if the partition knows no task with that id."""
     time_ms: int = 0
-    """When it was written, by the leader's wall clock."""
+    """When the task was written, by the leader's wall clock."""
     is_full: bool = False
-    """A further id would take the place of one whose task is not finished."""
+    """True if storing another task id would evict the id of an unfinished task."""
 
 
 class FindTaskRequest(Request[FindTaskResponse], frozen=True):
-    """To the leader of a partition: the task with an id of its caller's."""
+    """Asks a partition's leader for the task that has a given caller-assigned id."""
 
     topic_id: bytes
     partition: int
     digest: int
-    """Of the id: the producer id of the task's batch."""
+    """The hash of the task id, which serves as the producer id of the task's batch."""
     confirms: bool = True
-    """A majority confirms that the broker leads, before it says that there is none."""
+    """If True, a quorum must confirm the broker's leadership before it responds that there is no such
+    task.
+    """
 
     api = 122
     response = FindTaskResponse
@@ -255,17 +287,17 @@ class TaskRow(Struct, frozen=True):
     partition: int
     offset: int
     state: str
-    """WAITING, RUNNING, DELAYED or FINISHED."""
+    """The task's state: WAITING, RUNNING, DELAYED or FINISHED."""
     failed: int
-    """How often it has failed."""
+    """The number of times that the task has failed."""
     due_in_ms: int = 0
-    """For how long it is still delayed."""
+    """The remaining delay before the task can be delivered."""
     progress: tuple[float, str] | None = None
-    """What its worker has last said."""
+    """The (fraction done, note) that the task's worker reported last."""
 
 
 class QueueRow(Struct, frozen=True):
-    """A queue in one partition."""
+    """The status of a queue in one partition."""
 
     topic_id: bytes
     partition: int
@@ -273,29 +305,37 @@ class QueueRow(Struct, frozen=True):
     start: int
     """All tasks below this offset are finished."""
     end: int
-    """The offset after the last record that is committed."""
+    """The offset after the last committed record."""
     waiting: int
-    """Tasks that nobody has. Markers of transactions behind the last task that was given out count, too."""
+    """The number of tasks that no worker holds. Transaction markers after the last delivered task are counted
+    too.
+    """
     running: int
     delayed: int
     failed: int
-    """Tasks that have failed, and are not finished."""
+    """The number of unfinished tasks that have failed at least once."""
     oldest_ms: int
-    """How long ago the oldest task that is not finished was put there; -1: there is none."""
+    """The age of the oldest unfinished task, or -1 if there is none."""
     workers: dict[str, int]
-    """Client id of each process that takes tasks -> how many it has of this partition."""
+    """Maps the client id of each worker process to the number of this partition's tasks that it holds."""
     keeps: bool
-    """Whether retention spares tasks that are not finished."""
+    """Whether retention keeps the queue's unfinished tasks."""
     is_full: bool = False
-    """There are so many gaps between finished tasks that only the oldest ones are given out."""
+    """True if the limit on gaps between finished tasks has been reached, so that only the oldest tasks are
+    delivered.
+    """
     idle_ms: int = 0
-    """How long this leader has had no worker of the queue; 0: it has some."""
+    """How long the queue has had no worker on this leader, or 0 if it has one."""
     dead_partitions: int = -1
-    """How many partitions the topic of its dead letters has; 0: there is none; -1: unknown."""
+    """The number of partitions of the queue's dead-letter topic. The value is 0 if there is no such topic,
+    and -1 if that is unknown.
+    """
 
 
 class DeadLettersRow(Struct, frozen=True):
-    """The dead letters of the topic ``topic_id`` in one partition of the topic ``letters_id``."""
+    """The number of dead letters from the topic ``topic_id`` in one partition of the dead-letter topic
+    ``letters_id``.
+    """
 
     topic_id: bytes
     letters_id: bytes
@@ -310,18 +350,22 @@ class DescribeQueuesResponse(Struct, frozen=True):
 
 
 class DescribeQueuesRequest(Request[DescribeQueuesResponse], frozen=True):
-    """To each broker: the queues in the partitions that it leads."""
+    """Asks a broker to describe the queues in the partitions that it leads."""
 
     topics: list[bytes] | None = None
-    """Topic ids; None: all."""
+    """The ids of the topics to describe, or None for all topics."""
     groups: list[str] | None = None
-    """None: all."""
+    """The names of the groups whose queues to describe, or None for all groups."""
     tasks: Sequence[tuple[int, int]] = ()
-    """(partition, offset) of single tasks of the only topic and group."""
+    """The (partition, offset) of individual tasks to describe. The request must then name exactly one topic
+    and one group.
+    """
     names_only: bool = False
-    """One row for each topic and group is enough, and of it only the names count."""
+    """If True, the response needs only one row per topic and group, and only the names in that row are
+    meaningful.
+    """
     counts_dead: bool = False
-    """Count the dead letters of these topics, too."""
+    """If True, the response also counts the dead letters of these topics."""
 
     api = 86
     response = DescribeQueuesResponse
@@ -334,25 +378,27 @@ DELETE: Final = "delete"
 
 class AlterQueueResponse(Struct, frozen=True):
     keeps: bool = True
-    """False: the queue is there, and retention does not spare its tasks."""
+    """False if the queue exists but retention does not keep its unfinished tasks."""
 
 
 class AlterQueueRequest(Request[AlterQueueResponse], frozen=True):
-    """To the leader of the partition: create a queue, or change one that nobody uses."""
+    """Asks a partition's leader to create a queue, or to change a queue that has no workers."""
 
     topic_id: bytes
     partition: int
     group_id: str
     action: str
-    """OPEN: it exists afterwards, and an existing one stays as it is. MOVE: it begins again at ``start``.
-    DELETE: it is forgotten."""
+    """OPEN creates the queue unless it already exists. MOVE restarts it at ``start``. DELETE removes it."""
     start: int = 0
-    """The first offset whose record is a task; OFFSET_END: the next one that is written."""
+    """The first offset whose record is a task. OFFSET_END means the next record that is written."""
     keeps: bool = True
-    """Retention spares tasks that are not finished. A queue that does that goes on with it. Ignored if
-    the user may only read the topic."""
+    """If True, retention keeps the queue's unfinished tasks. A queue that already does so continues to. This
+    is ignored if the user may only read the topic.
+    """
     leaves_reserve: bool = False
-    """A broker asks for a user: create none of the last queues that a partition has room for."""
+    """True if a broker sends this on behalf of a user. The last few queue slots of the partition are then
+    reserved, and are not used for this queue.
+    """
 
     api = 87
     response = AlterQueueResponse

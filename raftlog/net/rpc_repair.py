@@ -1,5 +1,8 @@
-"""Rpcs between brokers for replicas that lack something: log frames or snapshots that are damaged, and
-volumes of compacted topics. As in ``rpc``, new fields are added at the end."""
+"""RPCs with which a broker fetches data that one of its replicas lacks from other brokers.
+
+They cover damaged log entries and snapshots, and the volume files of compacted topics. As in ``rpc``, new
+fields are added at the end.
+"""
 
 from __future__ import annotations
 
@@ -8,22 +11,29 @@ from raftlog.record.volume import Volume
 
 
 class LogFramesResponse(Struct, frozen=True):
-    """Payload: contiguous log frames from the requested index on; empty if this broker has none."""
+    """The response to a LogFramesRequest.
+
+    The payload holds contiguous encoded log entries from the requested index on. It is empty if this broker
+    does not have them.
+    """
 
     first_index: int = 0
-    """If the payload is empty and the log is undamaged: the first index of its log."""
+    """The first index in the responding replica's log. This is set only if the payload is empty and that log
+    is undamaged.
+    """
 
 
 class LogFramesRequest(Request[LogFramesResponse], frozen=True):
-    """Request frames that are damaged in the sender's replica. Any replica of the partition may answer,
-    whatever its state."""
+    """Requests log entries that are damaged in the sender's replica. Any replica of the partition may
+    respond, whatever its state.
+    """
 
     topic_id: bytes
     partition: int
     index: int
-    """Of the first frame."""
+    """The index of the first requested entry."""
     prev_crc: int
-    """Crc of the entry before. Only frames that follow it are returned."""
+    """The CRC of the preceding entry. Only entries that continue this checksum chain are returned."""
     bytes_max: int
 
     api = 50
@@ -31,14 +41,14 @@ class LogFramesRequest(Request[LogFramesResponse], frozen=True):
 
 
 class SnapshotBytesResponse(Struct, frozen=True):
-    """Payload: bytes of the snapshot's file."""
+    """The response to a SnapshotBytesRequest. The payload is a chunk of the snapshot's file."""
 
     total: int
-    """Of the whole file; 0: this broker has no such snapshot."""
+    """The size of the whole snapshot file, or 0 if this broker has no such snapshot."""
 
 
 class SnapshotBytesRequest(Request[SnapshotBytesResponse], frozen=True):
-    """Request a part of a snapshot that is damaged in the sender's replica."""
+    """Requests a chunk of a snapshot that is damaged in the sender's replica."""
 
     topic_id: bytes
     partition: int
@@ -51,17 +61,17 @@ class SnapshotBytesRequest(Request[SnapshotBytesResponse], frozen=True):
 
 
 class VolumesResponse(Struct, frozen=True):
-    """What a replica has of the records below its log."""
+    """Lists the volume files in which a replica keeps the records that precede its log."""
 
     volumes: tuple[Volume, ...]
     log_start: int
-    """Of the partition, as far as the replica knows."""
+    """The partition's log start offset, as far as the replica knows."""
     start_offset: int
-    """Where its own log begins."""
+    """The offset at which the replica's own log begins."""
 
 
 class VolumesRequest(Request[VolumesResponse], frozen=True):
-    """Ask which volumes a replica reads."""
+    """Asks which volume files (compacted or archived segments) a replica reads from."""
 
     replica_id: int
 
@@ -70,11 +80,13 @@ class VolumesRequest(Request[VolumesResponse], frozen=True):
 
 
 class VolumeBytesResponse(Struct, frozen=True):
-    """Payload: bytes of the volume's file; none if the replica does not have it."""
+    """The response to a VolumeBytesRequest. The payload is a chunk of the volume file, or empty if the
+    replica does not have the file.
+    """
 
 
 class VolumeBytesRequest(Request[VolumeBytesResponse], frozen=True):
-    """Request a part of a volume's file."""
+    """Requests a chunk of a volume file (a compacted or archived segment)."""
 
     replica_id: int
     volume: Volume

@@ -1,4 +1,4 @@
-"""Rpcs about schedules: to the leader of the partition that has those of a topic."""
+"""RPCs for task schedules. They go to the leader of the partition that stores a topic's schedules."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from raftlog.record.schedule import Schedule
 class ScheduleRow(Struct, frozen=True):
     schedule: Schedule
     next_ms: int | None
-    """When it is due next, by the leader's wall clock; None: nobody can say."""
+    """When the schedule is next due, by the leader's wall clock, or None if that cannot be determined."""
     last: tuple[int, int, int] | None
-    """(when it was due, offset, timestamp) of its newest task."""
+    """The (due time, offset, timestamp) of the latest task that the schedule created."""
     problem: str = ""
-    """Why a task that is due cannot be put."""
+    """Why a task that is due cannot be enqueued, or an empty string if there is no problem."""
 
 
 class SchedulesResponse(Struct, frozen=True):
@@ -21,8 +21,10 @@ class SchedulesResponse(Struct, frozen=True):
 
 
 class SetScheduleRequest(Request[SchedulesResponse], frozen=True):
-    """Create a schedule, or replace that of its name; the answer has it. If it is there as it is, nothing
-    changes, so the request may be repeated."""
+    """Creates a schedule, or replaces the one with the same name. The response contains the schedule.
+
+    If an identical schedule already exists, nothing changes, so the request is safe to retry.
+    """
 
     topic_id: bytes
     partition: int
@@ -33,7 +35,7 @@ class SetScheduleRequest(Request[SchedulesResponse], frozen=True):
 
 
 class DeleteScheduleRequest(Request[Empty], frozen=True):
-    """Afterwards there is no schedule of this name."""
+    """Deletes the schedule with this name, if it exists."""
 
     topic_id: bytes
     partition: int
@@ -44,7 +46,7 @@ class DeleteScheduleRequest(Request[Empty], frozen=True):
 
 
 class DescribeSchedulesRequest(Request[SchedulesResponse], frozen=True):
-    """All schedules of the partition."""
+    """Requests all schedules that the partition stores."""
 
     topic_id: bytes
     partition: int

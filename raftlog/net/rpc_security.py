@@ -1,4 +1,4 @@
-"""Rpcs about who may do what. All go to the leader of the metadata group.
+"""RPCs for users, ACLs, quotas and security settings. They all go to the leader of the metadata group.
 
 As in ``rpc``, new fields are added at the end.
 """
@@ -15,11 +15,13 @@ from raftlog.security.users import Verifier
 class UserRow(Struct, frozen=True):
     name: str
     mechanisms: list[str]
-    """With which the user can log in. What is stored of passwords leaves the brokers in no answer."""
+    """The mechanisms with which the user can log in. Stored password verifiers are never included in a
+    response.
+    """
 
 
 class QuotaRow(Struct, frozen=True):
-    """See ``raftlog.state.metadata_commands.SetQuota``."""
+    """The quota limits of a user, a client id, or both. See ``raftlog.state.metadata_commands.SetQuota``."""
 
     user: str | None
     client_id: str | None
@@ -28,12 +30,12 @@ class QuotaRow(Struct, frozen=True):
 
 class DescribeSecurityResponse(Struct, frozen=True):
     config: dict[str, Any]
-    """The settings that are set explicitly."""
+    """The security settings that are configured explicitly."""
     users: list[UserRow]
     acls: list[Acl]
     quotas: list[QuotaRow]
     principal: str
-    """Who has asked, and from where."""
+    """The principal that sent the request. ``host`` is the address from which it connected."""
     host: str
     is_trusted: bool
 
@@ -45,16 +47,16 @@ class DescribeSecurityRequest(Request[DescribeSecurityResponse], frozen=True):
 
 class AlterSecurityResponse(Struct, frozen=True):
     version: int
-    """Applied index of the metadata group at its leader."""
+    """The applied index of the metadata group on its leader."""
     config: dict[str, Any]
-    """All settings that are set explicitly now."""
+    """All explicitly configured security settings after the change."""
 
 
 class AlterSecurityRequest(Request[AlterSecurityResponse], frozen=True):
-    """Change security settings of the cluster."""
+    """Changes the cluster's security settings."""
 
     config: dict[str, Any]
-    """Setting -> value; None: its default."""
+    """The new values by setting name. A value of None resets the setting to its default."""
 
     api = 71
     response = AlterSecurityResponse
@@ -65,15 +67,15 @@ class AlterUserResponse(Struct, frozen=True):
 
 
 class AlterUserRequest(Request[AlterUserResponse], frozen=True):
-    """Give a user passwords, or take them away. A user who has none any more is removed."""
+    """Sets or removes a user's passwords. A user who has no password left is deleted."""
 
     name: str
     verifiers: dict[str, Verifier | None]
-    """By mechanism; None: it is removed."""
+    """The password verifiers by login mechanism. A value of None removes that mechanism's password."""
     replace: bool = True
-    """Remove those of mechanisms that are not named."""
+    """If True, the passwords of mechanisms that are not listed are removed."""
     exists: bool | None = None
-    """Whether the user has to be there already; None: it does not matter."""
+    """True if the user must already exist, False if the user must not, and None if either is fine."""
 
     api = 72
     response = AlterUserResponse
@@ -82,11 +84,11 @@ class AlterUserRequest(Request[AlterUserResponse], frozen=True):
 class AlterAclsResponse(Struct, frozen=True):
     version: int
     removed: list[list[Acl]]
-    """What each filter has chosen."""
+    """For each filter in the request, the ACLs that it removed."""
 
 
 class AlterAclsRequest(Request[AlterAclsResponse], frozen=True):
-    """Remove ACLs, and then add others."""
+    """Removes the ACLs that match the filters in ``removed``, and then adds those in ``added``."""
 
     added: tuple[Acl, ...]
     removed: tuple[AclFilter, ...] = ()
@@ -98,16 +100,16 @@ class AlterAclsRequest(Request[AlterAclsResponse], frozen=True):
 class AlterQuotaResponse(Struct, frozen=True):
     version: int
     limits: dict[str, float]
-    """All that there are now."""
+    """All limits of the quota after the change."""
 
 
 class AlterQuotaRequest(Request[AlterQuotaResponse], frozen=True):
-    """Change the limits of a user, of a client id, or of both together."""
+    """Changes the quota limits of a user, of a client id, or of the combination of both."""
 
     user: str | None
     client_id: str | None
     limits: dict[str, float | None]
-    """Name -> limit; None: there is none."""
+    """The new limits by name. A value of None removes that limit."""
 
     api = 74
     response = AlterQuotaResponse

@@ -1,9 +1,9 @@
-"""Rpcs for transactions: from producers to coordinators, and from coordinators to partitions.
+"""RPCs for transactions: from producers to coordinators, and from coordinators to partitions.
 
 Unless stated otherwise, a request goes to the leader of the ``__transactions`` partition
 ``(topic_id, partition)`` to which the transactional id hashes.
-``raftlog.broker.coordinators.transaction_coordinator`` has a chart of the protocol. All requests may be
-repeated if the answer is lost.
+``raftlog.broker.coordinators.transaction_coordinator`` has a diagram of the protocol. All requests are safe
+to retry if the response is lost.
 """
 
 from __future__ import annotations
@@ -15,47 +15,61 @@ from raftlog.net.rpc import Empty, Request, Struct, WireError
 
 
 class KafkaTransaction(NamedTuple):
-    """How a Kafka client takes part in a transaction. Its batches and offsets do not say so themselves."""
+    """Describes how a Kafka client takes part in a transaction, since its batches and offsets do not carry
+    this information.
+    """
 
     transactional_id: str
     is_classic: bool
-    """The producer keeps its epoch over many transactions, and has enlisted what it writes to. Others have an
-    epoch for each transaction, and the broker enlists what they write to (KIP-890)."""
+    """True if the producer keeps its epoch across transactions, and adds partitions to the transaction
+    itself. Otherwise it has a new epoch for each transaction, and the broker adds the partitions that it
+    writes to (KIP-890).
+    """
 
 
 class ProducerIdentity(Struct, frozen=True):
-    """The producer id and epoch to use from now on. Sequence numbers begin at 0."""
+    """The producer id and epoch that the producer must use from now on. Sequence numbers restart at 0."""
 
     producer_id: int
     epoch: int
     coordinator_epoch: int = -1
-    """Epoch of the coordinator that answers. The producer passes it on with the end of the transaction (see
-    ``rpc.CommittedBefore``)."""
+    """The epoch of the responding coordinator. The producer passes it on when it tells partitions that its
+    transaction has committed (see ``rpc.CommittedBefore``).
+    """
     begun: bool = False
-    """The next transaction has begun with this identity, as EndTransaction asked."""
+    """True if the next transaction has already begun with this identity, as the EndTransaction request
+    asked.
+    """
 
 
 class InitTransactionsRequest(Request[ProducerIdentity], frozen=True):
-    """Open the transactional id, and fence the producer that had it. If a transaction is open, it is aborted
-    first. The answer waits for that, and is ConcurrentTransactions if it takes too long."""
+    """Initialises a transactional id, and fences the producer that previously had it.
+
+    An open transaction is aborted first. The response waits for that, and is ConcurrentTransactions if it
+    takes too long.
+    """
 
     topic_id: bytes
     partition: int
     transactional_id: str
     timeout_ms: int
-    """Transactions that are open for longer are aborted."""
+    """Transactions that stay open for longer than this are aborted."""
     producer_id: int = -1
     epoch: int = -1
-    """If the producer already has an identity: raise its epoch, unless another producer has opened the id
-    since."""
+    """The producer's current id and epoch, if it has them. The epoch is then bumped, unless another producer
+    has initialised the transactional id since.
+    """
 
     api = 60
     response = ProducerIdentity
 
 
 class EnlistRequest(Request[Empty], frozen=True):
-    """Add partitions ``(topic id, partition)`` and consumer groups to the transaction, before anything is
-    sent to them. The first request begins the transaction."""
+    """Adds partitions ``(topic id, partition)`` and consumer groups to the transaction, before anything is
+    sent to them.
+
+    The first such request begins the transaction.
+    """
 
     topic_id: bytes
     partition: int
@@ -65,17 +79,22 @@ class EnlistRequest(Request[Empty], frozen=True):
     partitions: list[tuple[bytes, int]]
     groups: list[str]
     classic: bool = False
-    """The producer keeps its epoch after this transaction, see EndTransactionRequest."""
+    """True if the producer keeps its epoch after this transaction (see EndTransactionRequest)."""
     queues: Sequence[tuple[bytes, int]] = ()
-    """Partitions in which the transaction only finishes tasks. A user needs no permission to write there."""
+    """The partitions in which the transaction only finishes queue tasks. A user does not need write
+    permission for them.
+    """
 
     api = 61
     response = Empty
 
 
 class EndTransactionRequest(Request[ProducerIdentity], frozen=True):
-    """Commit or abort the transaction. The answer has the identity for the next one, and comes when the
-    decision is durable. The transaction's records become visible soon after."""
+    """Commits or aborts the transaction.
+
+    The response is sent once the decision is durable, and contains the producer's identity for the next
+    transaction. Committed records become visible soon afterwards.
+    """
 
     topic_id: bytes
     partition: int
@@ -84,43 +103,51 @@ class EndTransactionRequest(Request[ProducerIdentity], frozen=True):
     epoch: int
     commit: bool
     partitions: Sequence[tuple[bytes, int]] = ()
-    """For a commit: the partitions that this transaction has written to and that have acknowledged
-    everything. If this transaction began together with the end of the previous one, these partitions know by
-    now how that one ended."""
+    """For a commit, the partitions that this transaction wrote to and that have acknowledged everything. If
+    this transaction began together with the end of the previous one, these partitions already know the
+    previous one's outcome.
+    """
     groups: Sequence[str] = ()
     again: bool = False
-    """Begin the next transaction at once, with the same partitions and groups."""
+    """If True, the next transaction begins immediately, with the same partitions and groups."""
     classic: bool = False
-    """The producer writes its next transaction under the same epoch, as Kafka's clients did before KIP-890.
-    The answer has the identity that it has already."""
+    """True if the producer writes its next transaction under the same epoch, as Kafka clients did before
+    KIP-890. The response then contains its current identity.
+    """
     queues: Sequence[tuple[bytes, int]] = ()
-    """As ``partitions``, for those in which the transaction has only finished tasks."""
+    """Like ``partitions``, but for the partitions in which the transaction has only finished queue tasks."""
 
     api = 62
     response = ProducerIdentity
 
 
 class MarkerRow(Struct, frozen=True):
-    """How one transaction ended, for one partition of a topic or of ``__groups``."""
+    """A commit or abort marker for one transaction, addressed to one partition of a topic or of
+    ``__groups``.
+    """
 
     topic_id: bytes
     partition: int
     producer_id: int
     epoch: int
     coordinator_epoch: int
-    """Term of the coordinator that sends it."""
+    """The Raft term of the coordinator that sends the marker."""
     commit: bool
     number: int = 0
-    """How many transactions of this epoch have ended before; -1: it ends whichever is open."""
+    """The number of transactions of this producer epoch that ended before this one. With -1, the marker ends
+    whichever transaction is open.
+    """
 
 
 class WriteMarkersResponse(Struct, frozen=True):
     errors: list[WireError | None]
-    """One per marker, in order; None: the marker is committed there."""
+    """One item per marker, in order. None means that the marker is committed in its partition."""
 
 
 class WriteMarkersRequest(Request[WriteMarkersResponse], frozen=True):
-    """From a coordinator to the broker that leads these partitions. Only for brokers."""
+    """A coordinator's request to write transaction markers, sent to the broker that leads their partitions.
+    Only brokers may send it.
+    """
 
     markers: list[MarkerRow]
 
@@ -133,26 +160,31 @@ class TransactionRow(Struct, frozen=True):
     producer_id: int
     epoch: int
     state: str
-    """"empty", "ongoing", "prepare_commit", "prepare_abort", "complete_commit" or "complete_abort"."""
+    """The transaction's state: "empty", "ongoing", "prepare_commit", "prepare_abort", "complete_commit" or
+    "complete_abort".
+    """
     timeout_ms: int
     start_ms: int
-    """When the transaction began; 0 if none is open."""
+    """When the transaction began, or 0 if none is open."""
     update_ms: int
     partitions: list[tuple[bytes, int]]
     groups: list[str]
     coordinator_epoch: int
     ending: tuple[int, int] | None = None
-    """(producer id, epoch) of a transaction that has ended, while some partitions have not been told. After
-    the last epoch of a producer id, it differs from the current id."""
+    """The (producer id, epoch) of a transaction that has ended but whose markers have not reached all
+    partitions. If the producer id has run out of epochs, this id differs from the current one.
+    """
 
 
 class DescribeTransactionsResponse(Struct, frozen=True):
     transactions: list[TransactionRow]
-    """Unknown ids are missing."""
+    """The requested transactions. Unknown ids are omitted."""
 
 
 class DescribeTransactionsRequest(Request[DescribeTransactionsResponse], frozen=True):
-    """``transactional_ids``: ids; None for all of this partition."""
+    """Describes the transactions with the given ``transactional_ids``. With None, it describes all those of
+    this coordinator partition.
+    """
 
     topic_id: bytes
     partition: int
@@ -163,8 +195,9 @@ class DescribeTransactionsRequest(Request[DescribeTransactionsResponse], frozen=
 
 
 class HangingTransaction(Struct, frozen=True):
-    """A transaction that is open at a partition but unknown to any coordinator (see
-    OpenTransactionsRequest)."""
+    """A transaction that is open in a partition but unknown to any coordinator (see
+    OpenTransactionsRequest).
+    """
 
     topic_id: bytes
     partition: int
@@ -173,8 +206,11 @@ class HangingTransaction(Struct, frozen=True):
 
 
 class AbortTransactionRequest(Request[Empty], frozen=True):
-    """For operators: abort the transaction of an id, or with ``hanging`` what is open at one partition. In
-    that case the id may be "", if no partition of ``__transactions`` knows the producer id."""
+    """An operator's request to abort the open transaction of a transactional id.
+
+    With ``hanging``, it aborts the transaction that is open in one partition instead. The id may then be "",
+    if no partition of ``__transactions`` knows the producer id.
+    """
 
     topic_id: bytes
     partition: int
@@ -190,19 +226,19 @@ class OpenTransactionRow(Struct, frozen=True):
     epoch: int
     first_offset: int
     start_ms: int
-    """The leader's time of its first batch."""
+    """The leader's time when it appended the transaction's first batch."""
 
 
 class OpenTransactionsResponse(Struct, frozen=True):
     last_stable: int
     committed: int
-    """High watermark."""
+    """The partition's high watermark."""
     open: list[OpenTransactionRow]
-    """The oldest one first, which determines the last stable offset."""
+    """The open transactions, oldest first. The oldest one determines the last stable offset."""
 
 
 class OpenTransactionsRequest(Request[OpenTransactionsResponse], frozen=True):
-    """To the leader of a topic's partition: list its open transactions."""
+    """Asks the leader of a topic's partition to list its open transactions."""
 
     topic_id: bytes
     partition: int
@@ -213,38 +249,50 @@ class OpenTransactionsRequest(Request[OpenTransactionsResponse], frozen=True):
 
 class OutcomesResponse(Struct, frozen=True):
     ended: list[MarkerRow]
-    """Markers for transactions that have ended and whose end the partition has not been told yet."""
+    """The markers of transactions that have ended, but whose outcome the partition has not received yet."""
     going_on: Sequence[tuple[int, int]]
-    """(producer id, epoch) of those that are still open, or were when the request arrived."""
+    """The (producer id, epoch) of the transactions that are still open, or were open when the request
+    arrived.
+    """
     partitions: list[int]
-    """Partitions of ``__transactions`` that answered here, with a confirmed leader."""
+    """The partitions of ``__transactions`` that this response covers. Their leadership has been confirmed."""
 
 
 class OutcomesRequest(Request[OutcomesResponse], frozen=True):
-    """From the leader of ``(topic_id, partition)`` to the possible coordinators of transactions that are open
-    there: have they ended? Only for brokers."""
+    """Asks coordinators whether the transactions that are open in ``(topic_id, partition)`` have ended.
+
+    The partition's leader sends this to all possible coordinators of those transactions. Only brokers may
+    send it.
+    """
 
     topic_id: bytes
     partition: int
     transactions: list[tuple[int, int]]
-    """(producer id, epoch)."""
+    """The (producer id, epoch) of each transaction in question."""
     sure: bool = False
-    """All coordinators must confirm their leadership, even those that know none of these transactions."""
+    """If True, all coordinators must confirm their leadership, even those that know none of these
+    transactions.
+    """
 
     api = 67
     response = OutcomesResponse
 
 
 class OpenNumber(Struct, frozen=True):
-    """How many transactions of the producer's epoch have ended before the one that is open."""
+    """The number of the open transaction, which is how many transactions of the producer's epoch ended before
+    it.
+    """
 
     number: int
 
 
 class FindNumberRequest(Request[OpenNumber], frozen=True):
-    """From the leader of a partition or group to the coordinator, before it accepts the first records or
-    offsets of a Kafka client's transaction: is it open, and does the partition or group take part? Only for
-    brokers."""
+    """Asks a coordinator whether a Kafka client's transaction is open and includes the given partitions and
+    groups.
+
+    The leader of a partition or group sends this before it accepts the transaction's first records or
+    offsets. Only brokers may send it.
+    """
 
     topic_id: bytes
     partition: int
@@ -254,7 +302,9 @@ class FindNumberRequest(Request[OpenNumber], frozen=True):
     partitions: list[tuple[bytes, int]]
     groups: list[str]
     enlists: bool
-    """Enlist them, which may begin the transaction (KIP-890). Otherwise the producer must have done so."""
+    """If True, the coordinator adds the partitions and groups, which may begin the transaction (KIP-890).
+    Otherwise the producer must already have added them.
+    """
 
     api = 68
     response = OpenNumber

@@ -1,8 +1,8 @@
-"""The accepting side: a server, its connections, and the reply to each request.
+"""The server side of RPC: the server, its connections, and the reply to each request.
 
-Everything is synchronous on the event loop: a received chunk is divided into frames, and each is decoded and
-passed to the :class:`Handler`, without a task for any of them. A handler that needs time keeps the
-:class:`Reply` and answers later, in any order.
+Everything runs synchronously on the event loop. A received chunk is split into frames, and each frame is
+decoded and passed to the :class:`Handler` without creating a task. A handler that needs time keeps the
+:class:`Reply` and responds later, in any order.
 """
 
 from __future__ import annotations
@@ -50,7 +50,9 @@ from raftlog.security.login import OAUTHBEARER, Attempt, Authenticator
 from raftlog.security.users import TRUSTED, Client
 
 _REPORT_S: Final = 10.0
-"""How often the log may say that connections were closed because of others."""
+"""The minimum interval between log lines about handshakes that were aborted to make room for new
+connections.
+"""
 _REQUEST_DECODERS: Final = {api: msgspec.msgpack.Decoder(cls) for api, cls in REQUESTS.items()}
 _ONE_WAY_DECODERS: Final = {api: msgspec.msgpack.Decoder(cls) for api, cls in ONE_WAY.items()}
 _REQUEST: Final = int(Kind.REQUEST)
@@ -61,53 +63,64 @@ _ERROR: Final = int(Kind.ERROR)
 
 
 class Handler(Protocol):
-    """Serves the requests. All methods are synchronous and called on the event loop."""
+    """Serves the requests of a server. All methods are synchronous and are called on the event loop."""
 
     def on_open(self, connection: ServerConnection) -> None:
-        """The handshake is complete. Raising RaftlogError refuses the peer; ``on_close`` is then not
-        called."""
+        """Handle a connection that has completed its handshake.
+
+        Raising RaftlogError rejects the peer, and ``on_close`` is then not called.
+        """
 
     def on_request(
         self, connection: ServerConnection, request: Request[Any], payload: memoryview, reply: Reply
     ) -> None:
-        """Serve ``request``, and answer through ``reply`` now or later. A RaftlogError raised here becomes
-        the answer."""
+        """Serve ``request``, and respond through ``reply`` now or later. A RaftlogError raised here becomes
+        the response.
+        """
 
     def on_one_way(self, connection: ServerConnection, message: Struct, payload: memoryview) -> None:
-        """Handle a message that has no answer."""
+        """Handle a message that gets no response."""
 
     def on_close(self, connection: ServerConnection, error: Exception | None) -> None:
-        """The connection has ended; ``error`` is None if the peer closed it normally."""
+        """Handle the end of a connection. ``error`` is None if the peer closed it normally."""
 
 
 class Reply(Protocol):
-    """The answer to one request: any number of parts, then exactly one of ``ok`` and ``fail``."""
+    """Sends the response to one request: any number of parts, followed by exactly one call of ``ok`` or
+    ``fail``.
+    """
 
     @property
     def connection(self) -> ServerConnection | None:
-        """The connection of the request; None once it is answered, and if no native client has sent it."""
+        """The connection on which the request arrived. This is None once the request is answered, or if it
+        did not come from a native client.
+        """
 
     @property
     def is_done(self) -> bool:
-        """Whether the request is answered."""
+        """Whether the request has been answered."""
 
     def ok(self, response: Struct, payload: Sequence[Buffer] = ()) -> None:
-        """Answer with ``response`` and ``payload``, whose buffers must not change afterwards."""
+        """Respond with ``response`` and ``payload``. The payload's buffers must not be modified
+        afterwards.
+        """
 
     def part(self, response: Struct, size: int) -> None:
-        """Send a part of the answer; :meth:`ok` has to follow. ``size`` bytes of the request are no longer
-        needed."""
+        """Send a partial response, and release ``size`` bytes of the request from the memory budget.
+        :meth:`ok` must follow.
+        """
 
     def fail(self, error: RaftlogError) -> None:
-        """Answer with an error. The other side raises the same class."""
+        """Respond with an error. The client raises an exception of the same class."""
 
     def refusal(self, error: RaftlogError) -> WireError:
-        """Encode an error and count it among the answered errors."""
+        """Encode an error for use in a response, and count it in the server's error statistics."""
 
 
 class ConnectionReply:
-    """The :class:`Reply` to a request that came through a connection. If that has closed meanwhile, the
-    answer is dropped."""
+    """The :class:`Reply` to a request that arrived on a connection. If the connection has closed since, the
+    response is dropped.
+    """
 
     __slots__ = ("_api", "_bytes", "_connection", "_correlation")
 
@@ -151,7 +164,8 @@ class ConnectionReply:
         assert connection is not None, "a request was answered twice"
         is_lone = connection.in_flight_bytes == self._bytes
         connection._respond(kind, self._api, self._correlation, header, payload, is_lone=is_lone)
-        self._connection = None  # only now: if encoding had failed, the request could still be answered
+        # Clear this only now, so that the request can still be answered if encoding fails.
+        self._connection = None
         connection._release(self._bytes)
 
 
@@ -159,13 +173,13 @@ class ServerConnection(FrameStream):
     """An accepted connection.
 
     Attributes:
-        peer: the dialing side, authenticated by the handshake.
-        client: who it is, for decisions about what it may do.
-        in_flight_bytes: of requests that are not answered yet.
-        is_private: nobody can read it on its way.
-        host: the address it comes from.
-        remote: the same with the port, for log lines.
-        rpc_version: agreed in the handshake.
+        peer: The identity of the dialing side, as authenticated by the handshake.
+        client: The principal and host, for authorisation decisions.
+        in_flight_bytes: The total size of the requests that have not been answered yet.
+        is_private: Whether the connection is protected from eavesdropping, by TLS or by a tunnel through Ray.
+        host: The peer's IP address.
+        remote: The peer's address including the port, for log lines.
+        rpc_version: The RPC version that was negotiated in the handshake.
     """
 
     __slots__ = (
@@ -206,7 +220,8 @@ class ServerConnection(FrameStream):
         self.client: Client
 
     def __hash__(self) -> int:
-        return self._serial  # not the address, so that sets of connections have the same order in every run
+        # Do not hash the memory address, so that sets of connections have the same order in every run.
+        return self._serial
 
     def __eq__(self, other: object) -> bool:
         return self is other
@@ -216,31 +231,35 @@ class ServerConnection(FrameStream):
 
     @property
     def closed(self) -> bool:
-        """Whether it is closed or closing."""
+        """Whether the connection is closed or closing."""
         return self._closing
 
     def close(self, error: Exception | None = None) -> None:
-        """Close at once and drop what was not sent yet. ``on_close`` gets ``error``."""
+        """Close the connection immediately, dropping unsent data. ``on_close`` receives ``error``."""
         self._shut(error, flush=False)
 
     @property
     def turns(self) -> ReadTurns | None:
-        """At having records read; None: the peer knows the cluster's secret, and waits for none."""
+        """The permits that limit this connection's concurrent record reads. This is None for a peer that
+        knows the cluster's secret, which is not limited.
+        """
         return None if self.client.is_trusted else self._turns
 
     def keep_probing(self) -> None:
-        """From now on know whether the peer's machine answers."""
+        """Enable TCP keepalive, so that :attr:`is_reachable` can tell whether the peer's machine responds."""
         if self._transport is not None:
             reachability.keep_probing(self._transport)
 
     @property
     def is_read(self) -> bool:
-        """Whether what the peer sends is read now."""
+        """Whether the server is currently reading from this connection, rather than having paused it."""
         return not self._pauses.reasons
 
     @property
     def is_reachable(self) -> bool:
-        """Whether the peer's machine answers, even if its process does not. False if nobody knows."""
+        """Whether the peer's machine responds, even if its process does not. This is False if that is
+        unknown.
+        """
         return self._transport is not None and reachability.is_reachable(self._transport)
 
     # -- handshake -------------------------------------------------------------------------------------------
@@ -304,10 +323,10 @@ class ServerConnection(FrameStream):
             self._refuse(error)
 
     def _open(self, client: Client, proof: Proof) -> None:
-        """The peer has proved who it is.
+        """Complete the handshake after the peer has authenticated.
 
         Raises:
-            RaftlogError: the handler refuses it.
+            RaftlogError: The handler rejects the peer.
         """
         peer = self._handshake.peer
         assert peer is not None, "a proof before a hello"
@@ -322,10 +341,10 @@ class ServerConnection(FrameStream):
         self._write(encode_head(Kind.WELCOME, 0, HANDSHAKE_VERSION, 0, proof), (), 0)
 
     def _begin_login(self, role: str, user: str) -> None:
-        """Choose how a user has to log in.
+        """Choose the login mechanism for a user, and start the login.
 
         Raises:
-            RaftlogError: nobody can now, or not like this.
+            RaftlogError: Logins are not possible yet, or not for this role or on this connection.
         """
         logins = self._server.logins
         if logins is None:
@@ -392,19 +411,22 @@ class ServerConnection(FrameStream):
         else:
             raise ProtocolError(f"unexpected frame of kind {kind} from the dialing side")
         if began is not None:
-            if api in (ProduceRequest.api, SettleTasksRequest.api):  # these bring results
+            # Settling tasks writes their results, so it counts as producing.
+            if api in (ProduceRequest.api, SettleTasksRequest.api):
                 self._use_quota(PRODUCED, len(header) + len(payload))
             self._use_quota(LOOP_TIME, quotas.clock() - began)
 
     def _refuse_long(self, kind: int, api: int, correlation: int, size: int) -> None:
-        """Refuse a request that would take long to decode."""
+        """Reject a request whose header is too large to decode quickly."""
         message = f"a request has at most {HEADER_BYTES_MAX} bytes besides its records, and this one {size}"
         if kind != _REQUEST:
             raise ProtocolError(message)
         self._respond(_ERROR, api, correlation, encode_error(ConfigError(message)), ())
 
     def _use_quota(self, limit: str, amount: float) -> None:
-        """Count what the client has used, and do not read its next requests before it may go on."""
+        """Charge ``amount`` to the client's quota, and pause reading its requests if it has exceeded the
+        quota.
+        """
         quotas, peer = self._server.quotas, self.peer
         if peer.role == "client" and (pause_s := quotas.use(self.client, peer.client_id, limit, amount)):
             quotas.throttled_s += self._pauses.pause_for_quota(pause_s)
@@ -447,7 +469,7 @@ class ServerConnection(FrameStream):
             self._report("on_one_way", bug)
 
     def _report(self, where: str, error: Exception) -> None:
-        """Report an error of the handler through the event loop, so that the simulator sees it too."""
+        """Report an exception from the handler through the event loop, so that the simulator sees it too."""
         message = f"error in the handler's {where} for {self!r}"
         self._loop.call_exception_handler({"message": message, "exception": error, "protocol": self})
 
@@ -484,8 +506,10 @@ class ServerConnection(FrameStream):
             self._pause(OVER_BROKER_BUDGET)
 
     def _release(self, size: int) -> None:
-        """A request was answered. This is also called after the connection has closed, because the request's
-        bytes were held until then."""
+        """Release the bytes of an answered request from the memory budgets.
+
+        This is also called after the connection has closed, because the request's bytes were held until then.
+        """
         self.in_flight_bytes -= size
         if self._pauses.reasons and 2 * self.in_flight_bytes <= self._limits.connection_bytes:
             self._pauses.resume(OVER_CONNECTION_BUDGET)
@@ -508,7 +532,7 @@ class ServerConnection(FrameStream):
         if self._is_open and self.peer.role != "broker":
             self._pauses.pause(reason)
 
-    # -- the end ---------------------------------------------------------------------------------------------
+    # -- closing ---------------------------------------------------------------------------------------------
 
     def _on_protocol_error(self, error: ProtocolError) -> None:
         logger.warning("closed %r from %s: %s", self, self.remote, error)
@@ -525,22 +549,22 @@ class ServerConnection(FrameStream):
 
 
 class RpcServer:
-    """Accepts connections, authenticates them and passes their requests to a handler.
+    """Accepts connections, authenticates them, and passes their requests to a handler.
 
     Args:
-        runtime: network and randomness.
-        local: this process; ``start`` sets ``address``.
-        secret: the cluster's.
-        handler: serves the requests.
-        limits: on what peers can make this process hold in memory.
-        tls: the certificates; None: the port takes no connections with TLS.
+        runtime: Provides the network and randomness.
+        local: The identity of this process. ``start`` sets its ``address``.
+        secret: The cluster's secret.
+        handler: Serves the requests.
+        limits: Limits on what peers can make this process hold in memory.
+        tls: Provides the certificates, or None if the port does not accept TLS.
 
     Attributes:
-        connections: those that have completed the handshake.
-        budget: for the bytes of unanswered requests on all connections.
-        errors: class name -> number of requests answered with that error.
-        quotas: of the clients.
-        logins: checks the logins of users; None: nobody can log in yet.
+        connections: The connections that have completed the handshake.
+        budget: Limits the bytes of unanswered requests on all connections.
+        errors: Maps an error's class name to the number of requests that were answered with it.
+        quotas: The clients' quotas.
+        logins: Verifies the logins of users. While this is None, no user can log in.
     """
 
     def __init__(
@@ -566,7 +590,9 @@ class RpcServer:
         self._listener: Listener | None = None
         self._serial = 0
         self._handshaking: dict[ServerConnection, None] = {}
-        """Those that were silent for longest come first."""
+        """The connections that are still in the handshake, ordered so that the longest-silent one is
+        first.
+        """
         self._given_way = 0
         self._quiet_until = 0.0
         self._incarnations: dict[int, int] = {}
@@ -574,14 +600,15 @@ class RpcServer:
 
     @property
     def in_flight_bytes(self) -> int:
-        """Bytes of all unanswered requests."""
+        """The total size of all unanswered requests."""
         return self.budget.used
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
-        """Listen on (host, port), port 0 for a free one. Returns the address and sets it in ``local``.
+        """Listen on (host, port), and return the actual address, which is also stored in ``local``. Port 0
+        chooses a free port.
 
         Raises:
-            OSError: the address is in use, or does not belong to this machine.
+            OSError: The address is in use, or does not belong to this machine.
         """
         self._listener = await self.runtime.network.listen(self.accept, host, port, self.tls)
         address = self._listener.address
@@ -589,21 +616,22 @@ class RpcServer:
         return address
 
     async def prepare_tls(self) -> None:
-        """Make the certificates before a client needs them."""
+        """Create the certificates ahead of time, before a client needs them."""
         if self._listener is not None:
             await self._listener.prepare_tls()
 
     def accept(self) -> ServerConnection:
-        """Make the protocol for a new connection, over whatever transport."""
+        """Create the protocol for a new connection, on any kind of transport."""
         self._serial += 1
         return ServerConnection(self, self._serial)
 
     def note_incarnation(self, broker_id: int, incarnation: int) -> None:
-        """Note that this incarnation of a broker exists. Connections of older ones are closed, and refused
-        from now on.
+        """Record a broker's incarnation (epoch), and fence its older incarnations.
+
+        Their connections are closed, and are rejected from now on.
 
         Raises:
-            StaleIncarnation: a newer one is known.
+            StaleIncarnation: A newer incarnation is already known.
         """
         newest = self._incarnations.get(broker_id, incarnation)
         if incarnation < newest:
@@ -623,8 +651,11 @@ class RpcServer:
                 connection.close(StaleIncarnation(f"{peer} was shut out by its incarnation {incarnation}"))
 
     def _begin_handshake(self, connection: ServerConnection) -> None:
-        """If too many have not finished theirs, the one that was silent for longest gives way: who only waits
-        must not keep others out."""
+        """Register a connection that is starting its handshake.
+
+        If too many handshakes are in progress, the longest-silent connection is closed, so that idle
+        connections cannot lock others out.
+        """
         if len(self._handshaking) >= self.limits.handshakes_max:
             silent = next(iter(self._handshaking))
             del self._handshaking[silent]
@@ -641,7 +672,7 @@ class RpcServer:
         self._handshaking[connection] = None
 
     def _continue_handshake(self, connection: ServerConnection) -> None:
-        """The connection is not silent."""
+        """Record activity on a connection in its handshake, which makes it the last to be evicted."""
         if connection in self._handshaking:
             del self._handshaking[connection]
             self._handshaking[connection] = None
@@ -659,7 +690,9 @@ class RpcServer:
             self._all_lost = None
 
     async def close(self) -> None:
-        """Stop listening and close all connections. Returns when ``on_close`` was called for each."""
+        """Stop listening and close all connections. Returns once ``on_close`` has been called for each of
+        them.
+        """
         if self._listener is not None:
             self._listener.close()
             self._listener = None

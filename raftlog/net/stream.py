@@ -1,8 +1,9 @@
-"""What both ends of a connection share: reading and writing frames, and back-pressure.
+"""The code that both ends of a connection share: reading and writing frames, and backpressure.
 
-A write on uvloop is a system call of about 5 us, so writing adapts. A single frame is sent at once. Frames
-that follow within the same iteration of the event loop are collected, and sent together at its end. Frames
-that are written while received ones are processed are sent together after the last of these.
+A write on uvloop is a system call of about 5 us, so writes are batched adaptively. A single frame is sent
+immediately. Further frames in the same event loop iteration are buffered, and sent together at its end.
+Frames that are written while received frames are being processed are sent together after the last received
+one.
 """
 
 from __future__ import annotations
@@ -21,21 +22,28 @@ from raftlog.net.tls import let_go
 logger = logging.getLogger("raftlog.net")
 
 JOIN_BYTES_MAX: Final = 32 * 1024
-"""Up to this size, collected frames are joined and sent as one buffer, because a copy is cheaper than many
-iovecs. Larger ones are passed to the transport as they are."""
+"""Up to this size, buffered frames are joined and sent as one buffer, because a copy is cheaper than many
+iovecs. Larger ones are passed to the transport as they are.
+"""
 COLLECT_BYTES_MAX: Final = 1024 * 1024
-"""Collected frames above this size are sent without waiting for the end of the iteration."""
+"""Once the buffered frames exceed this size, they are sent without waiting for the end of the event loop
+iteration.
+"""
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """Limits for everything that a peer can make this process hold in memory.
+    """Limits on everything that a peer can make this process hold in memory.
 
-    A connection is not read while it has more than ``connection_bytes`` of unanswered requests, or more than
-    ``write_buffer_bytes`` of answers that the peer has not read, or while the whole broker has more than
-    ``broker_bytes`` of unanswered requests and this connection has some of them. Reading resumes below half
-    of each limit. One frame per connection, of at most ``frame_bytes_max``, may exceed the limits.
-    Connections between brokers are always read, because the requests in flight wait for the acknowledgements
-    on them; Raft's windows limit these.
+    Reading from a connection pauses while any of these holds:
+
+    - The connection has more than ``connection_bytes`` of unanswered requests.
+    - It has more than ``write_buffer_bytes`` of responses that the peer has not read.
+    - The whole broker has more than ``broker_bytes`` of unanswered requests, and this connection has some of
+      them.
+
+    Reading resumes below half of each limit. One frame per connection, of at most ``frame_bytes_max``, may
+    exceed the limits. Connections between brokers are never paused, because the requests in flight are
+    waiting for the acknowledgements on them. Raft's in-flight windows limit those connections instead.
     """
 
     frame_bytes_max: int = FRAME_BYTES_MAX
@@ -45,9 +53,9 @@ class Limits(msgspec.Struct, frozen=True):
     handshake_bytes: int = HANDSHAKE_BYTES_MAX
     handshake_seconds: float = 5.0
     handshakes_max: int = 256
-    """How many connections may be in their handshake at one time."""
+    """The maximum number of connections that may be in the handshake at the same time."""
     linger_seconds: float = 5.0
-    """How long a closing connection may take to send what was written."""
+    """How long a closing connection may take to flush its buffered data."""
 
 
 class FrameStream(asyncio.BufferedProtocol):
@@ -90,13 +98,13 @@ class FrameStream(asyncio.BufferedProtocol):
     # -- what subclasses add ---------------------------------------------------------------------------------
 
     def _on_chunk_end(self) -> None:
-        """All frames of a received chunk were processed."""
+        """Run after all frames of a received chunk have been processed (a hook for subclasses)."""
 
     def _on_protocol_error(self, error: ProtocolError) -> None:
-        """The peer broke the protocol. The subclass must close the connection."""
+        """Handle a protocol violation by the peer. The subclass must close the connection."""
 
     def _on_lost(self, error: Exception | None) -> None:
-        """The connection has ended."""
+        """Run when the connection has ended (a hook for subclasses)."""
 
     # -- reading ---------------------------------------------------------------------------------------------
 
@@ -133,12 +141,12 @@ class FrameStream(asyncio.BufferedProtocol):
             )
 
     def _allow_handshake(self, more: int) -> None:
-        """So many more bytes may be read before the handshake ends."""
+        """Allow ``more`` additional bytes to be read before the handshake completes."""
         self._handshake_left += more
         self._parser.frame_bytes_max = more
 
     def _handshake_done(self) -> None:
-        """The handshake is complete: accept frames of the full size."""
+        """Lift the handshake's size limits and cancel its timer, now that it is complete."""
         self._handshake_left = -1
         self._parser.frame_bytes_max = self._limits.frame_bytes_max
         self._cancel_timer()
@@ -147,16 +155,20 @@ class FrameStream(asyncio.BufferedProtocol):
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes that were written and not sent yet; 0 once the connection is closing."""
+        """The number of bytes that were written but not sent yet. This is 0 once the connection is
+        closing.
+        """
         transport = self._transport
-        if transport is None or self._closing:  # uvloop raises if the transport is closed
+        if transport is None or self._closing:  # uvloop raises an exception if the transport is closed.
             return 0
         return self._collected_bytes + transport.get_write_buffer_size()
 
     def _write(self, head: bytes, payload: Sequence[Buffer], size: int, *, is_lone: bool = False) -> None:
-        """Write one frame; ``size`` is that of ``payload``, whose buffers must not change afterwards.
+        """Write one frame. ``size`` is the size of ``payload``, whose buffers must not be modified
+        afterwards.
 
-        ``is_lone``: the caller expects no other frame within this iteration, so do not wait for any.
+        ``is_lone`` means that the caller expects no other frame in this event loop iteration, so no write
+        batching is set up.
         """
         if self._corked:
             collected = self._collected
@@ -205,7 +217,9 @@ class FrameStream(asyncio.BufferedProtocol):
         self._wake_drainers()
 
     async def drain(self) -> None:
-        """Wait while more than the high-water mark is buffered. On a closed connection, return at once."""
+        """Wait until the write buffer is no longer above its high-water mark. Returns immediately on a closed
+        connection.
+        """
         if self._write_paused and not self._closing:
             waiter = self._loop.create_future()
             self._drain_waiters.append(waiter)
@@ -217,7 +231,7 @@ class FrameStream(asyncio.BufferedProtocol):
             if not waiter.done():
                 waiter.set_result(None)
 
-    # -- the end ---------------------------------------------------------------------------------------------
+    # -- closing ---------------------------------------------------------------------------------------------
 
     def _start_timer(self, seconds: float, callback: Callable[[], None]) -> None:
         self._cancel_timer()
@@ -229,7 +243,9 @@ class FrameStream(asyncio.BufferedProtocol):
             self._timer = None
 
     def _shut(self, reason: Exception | None, *, flush: bool) -> None:
-        """Begin to close; ``_on_lost`` follows. Without ``flush``, drop what was not sent yet."""
+        """Start closing the connection. ``_on_lost`` is called later. Without ``flush``, unsent data is
+        dropped.
+        """
         if self._closing:
             return
         self._closing = True
@@ -245,8 +261,10 @@ class FrameStream(asyncio.BufferedProtocol):
             transport.abort()
 
     def eof_received(self) -> None:
-        """The peer has closed. Half-closed connections are not used, so nobody will read what is still to be
-        written."""
+        """Close the connection after the peer has closed its side.
+
+        Half-closed connections are not supported, so unsent data would never be read and is dropped.
+        """
         is_whole = self._parser.is_between_frames
         self._shut(None if is_whole else ConnectionLost("the stream ended inside a frame"), flush=False)
 
@@ -257,10 +275,11 @@ class FrameStream(asyncio.BufferedProtocol):
         self._collected_bytes = 0
         self._wake_drainers()
         self._on_lost(self._reason or exc)
-        # Without a reference to itself, the connection goes at once, not when Python looks for cycles.
+        # Break the reference cycle, so that the connection is freed immediately instead of by the garbage
+        # collector.
         self._on_frame = _ignore
         let_go(self._transport)
 
 
 def _ignore(_frame: Frame) -> None:
-    """What comes after the end."""
+    """Discard a frame that arrives after the connection has ended."""

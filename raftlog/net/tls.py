@@ -1,12 +1,13 @@
-"""TLS for the streams of :mod:`raftlog.net.network`: the certificates of a broker's port, and how a dialer
-checks them.
+"""TLS for the streams of :mod:`raftlog.net.network`: the certificates of a broker's port, and how a client
+verifies them.
 
-A broker signs its own certificate by the authority that follows from the cluster's secret
-(:mod:`raftlog.security.authority`). Files may replace it for everybody who does not know the secret. Those
-who do ask for CLUSTER_NAME as the server's name (SNI), and get the broker's own certificate. They need not
-check the host, because only who knows the secret can make such a certificate.
+A broker signs its own certificate with a certificate authority that is derived from the cluster's secret
+(:mod:`raftlog.security.authority`). Certificate files may replace it for clients that do not know the secret.
+Peers that do know the secret request CLUSTER_NAME as the server name (SNI), and get the broker's own
+certificate. They need not verify the host name, because only a holder of the secret can create such a
+certificate.
 
-Nothing is loaded or made before the first connection with TLS.
+Nothing is loaded or generated before the first TLS connection.
 """
 
 from __future__ import annotations
@@ -32,48 +33,55 @@ logger = logging.getLogger("raftlog.net")
 
 CLUSTER_NAME: Final = "broker.raftlog.internal"
 CHECK_S: Final = 1.0
-"""How old the last look at the files may be when a client connects."""
+"""When a client connects, the certificate files are checked for changes if the last check is older than
+this.
+"""
 RENEW_S: Final = 30 * 86_400.0
-"""A broker's own certificate is replaced when it is so old, a year before it expires."""
+"""A broker's self-issued certificate is renewed at this age, a year before it expires."""
 
-_EXPIRED, _NOT_YET_VALID = 10, 9  # X509_V_ERR_…
-_NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME
+_EXPIRED, _NOT_YET_VALID = 10, 9  # OpenSSL's X509_V_ERR_… codes.
+_NO_CHECK_TIME: Final = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME.
 _OTHER_HOST: Final = (62, 64)
 
 
 def is_encrypted(transport: asyncio.BaseTransport) -> bool:
-    """Whether a connection uses TLS."""
+    """Return whether a connection uses TLS."""
     return transport.get_extra_info("ssl_object") is not None
 
 
 def let_go(transport: asyncio.BaseTransport | None) -> None:
-    """A connection is lost. With TLS, transport and protocol refer to each other, and 400 KB of buffers would
-    stay until Python looks for cycles."""
+    """Break the reference cycle between a closed TLS transport and its protocol.
+
+    Otherwise 400 KB of buffers would stay allocated until the garbage collector runs.
+    """
     if transport is not None and is_encrypted(transport):
         transport.set_protocol(asyncio.BufferedProtocol())
 
 
 def client_certificate(transport: asyncio.BaseTransport) -> bytes | None:
-    """The certificate that a client has shown (DER), if it has; its authority is trusted."""
+    """Return the verified certificate (DER) that a client has presented, or None if it presented none."""
     connection: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     return connection.getpeercert(binary_form=True) if isinstance(connection, ssl.SSLObject) else None
 
 
 def is_private(transport: asyncio.BaseTransport) -> bool:
-    """Whether a connection is as protected as ``tls="required"`` wants it: it uses TLS, or travels in Ray's
-    calls, which Ray encrypts if it was told to (RAY_USE_TLS)."""
+    """Return whether a connection satisfies ``tls="required"``.
+
+    It does if it uses TLS, or if it is tunnelled through Ray's calls, which Ray encrypts if configured to
+    (RAY_USE_TLS).
+    """
     return is_encrypted(transport) or transport.get_extra_info("tunnel") is not None
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateFiles:
-    """The files that a broker's settings name (PEM).
+    """The PEM files that are named in a broker's settings.
 
     Args:
-        certificate: of the server, with those between it and its authority; None: the cluster's own authority
-            signs one.
-        key: of that certificate.
-        authority: who signs the certificates of clients; None: the cluster's own authority.
+        certificate: The server's certificate, followed by any intermediate certificates. If None, the
+            cluster's own authority issues one.
+        key: The private key of that certificate.
+        authority: The authority that signs client certificates. If None, the cluster's own authority is used.
     """
 
     certificate: str | None = None
@@ -81,10 +89,10 @@ class CertificateFiles:
     authority: str | None = None
 
     def stamp(self) -> tuple[object, ...]:
-        """Changes when a file is replaced, also through a symbolic link.
+        """Return a fingerprint of the files that changes when one is replaced, even through a symbolic link.
 
         Raises:
-            OSError: a file is missing.
+            OSError: A file is missing.
         """
         found = (os.stat(path) for path in (self.certificate, self.key, self.authority) if path)
         return tuple((each.st_dev, each.st_ino, each.st_size, each.st_mtime_ns) for each in found)
@@ -95,14 +103,14 @@ class CertificateFiles:
 
 
 class ServerTls:
-    """The certificates of a port, and what the cluster's settings say about TLS.
+    """Provides the certificates for a listening port, according to the cluster's TLS settings.
 
     Args:
-        secret: the cluster's.
-        names: host names and addresses at which clients reach the port.
-        settings: returns the cluster's present settings.
-        files: the files in the broker's settings.
-        asks_clients: whether the setting ``client_certificates`` concerns this port.
+        secret: The cluster's secret.
+        names: The host names and addresses at which clients reach the port.
+        settings: Returns the cluster's current security settings.
+        files: The certificate files from the broker's settings.
+        asks_clients: Whether the setting ``client_certificates`` applies to this port.
     """
 
     def __init__(
@@ -126,29 +134,29 @@ class ServerTls:
         self._context: ssl.SSLContext | None = None
         self._checked_s = 0.0
         self._checked_for = ""
-        """Which clients were to show a certificate at that time."""
+        """The value of the ``client_certificates`` setting at the time of the last check."""
         self._renewing = asyncio.Lock()
         self._expires_ms = 0
 
     @property
     def is_required(self) -> bool:
-        """Whether the port takes no connections without TLS."""
+        """Whether the port rejects connections without TLS."""
         return self._settings().tls == "required"
 
     async def check(self) -> None:
-        """Read the files, if there are any.
+        """Verify that the certificate files can be loaded, if any are configured.
 
         Raises:
-            ConfigError: they cannot be used.
+            ConfigError: The files cannot be used.
         """
         if self._files != CertificateFiles():
             try:
                 await self._renew()
-            except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
+            except (OSError, ValueError) as error:  # ssl.SSLError is a subclass of OSError.
                 raise ConfigError(f"{self._files} cannot be used: {error}") from error
 
     async def context(self) -> ssl.SSLContext:
-        """The certificate for the next connection."""
+        """Return the SSL context for the next connection, reloading the certificates first if necessary."""
         is_due = self._is_due()
         while is_due:
             async with self._renewing:
@@ -156,13 +164,16 @@ class ServerTls:
                     asks = self._asks
                     await self._renew_or_keep()
                     self._checked_s, self._checked_for = time.monotonic(), asks
-            is_due = self._checked_for != self._asks  # the setting has changed meanwhile
+            is_due = self._checked_for != self._asks  # Repeat if the setting changed during the reload.
         assert self._context is not None, "it was made"
         return self._context
 
     async def expires_ms(self) -> int:
-        """When the certificate in the broker's files expires, by the wall clock; 0 if there is none. The
-        cluster's own certificates are renewed in time."""
+        """Return the wall-clock time at which the broker's certificate file expires, or 0 if there is no such
+        file.
+
+        Certificates that the cluster issues itself are renewed automatically.
+        """
         if self._files.certificate is not None:
             await self.context()
         return self._expires_ms
@@ -174,7 +185,7 @@ class ServerTls:
 
     @property
     def _asks(self) -> str:
-        """Which clients have to show a certificate now."""
+        """The client certificate policy that currently applies to this port, such as "none" or "required"."""
         return self._settings().client_certificates if self._asks_clients else "none"
 
     async def _renew_or_keep(self) -> None:
@@ -189,17 +200,17 @@ class ServerTls:
                 logger.warning("%s cannot be used, the former certificate stays: %s", self._files, error)
 
     async def _renew(self) -> None:
-        """Make the certificate anew, if it is old or a file or setting has changed.
+        """Rebuild the SSL context if the certificate is due for renewal, or if a file or setting has changed.
 
         Raises:
-            OSError, ValueError: a file cannot be used.
+            OSError, ValueError: A file cannot be used.
         """
         await asyncio.to_thread(self._make, self._asks)
 
     def _make(self, asks: str) -> None:
         made_from = (asks, *self._files.stamp())
         if made_from == self._made_from and 0 <= time.time() - self._made_s < RENEW_S:
-            return  # it is young, and was not made by a clock that was ahead
+            return  # The certificate is recent, and was not issued while the clock was ahead.
         from raftlog.security.authority import Authority
 
         authority = Authority(self._secret)
@@ -222,14 +233,20 @@ class ServerTls:
         self._made_from, self._made_s = made_from, time.time()
 
     def _choose(self, connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
-        """Who knows the cluster's secret asks for its own certificate."""
+        """Select the broker's self-issued certificate for peers that request the cluster's internal name
+        (SNI).
+        """
         if name == CLUSTER_NAME:
             connection.context = self._own
 
 
 def _load_certificate(context: ssl.SSLContext, pem: bytes) -> None:
-    """Python loads certificates from files alone. On Linux this one is in memory. Elsewhere it is a temporary
-    file, which only this user may read. Both go when they are closed."""
+    """Load a PEM certificate and key into ``context`` through a temporary file, because Python can only load
+    them from files.
+
+    On Linux the file is in memory. Elsewhere it is on disk, and readable only by this user. Either way, it is
+    deleted when it is closed.
+    """
     in_memory = hasattr(os, "memfd_create")
     with open(os.memfd_create("certificate"), "wb") if in_memory else tempfile.NamedTemporaryFile() as file:
         file.write(pem)
@@ -245,7 +262,9 @@ def _server_context() -> ssl.SSLContext:
 
 
 def _expiry_of(path: str) -> int:
-    """When a server's certificate expires (ms). It is the first in its file, before its authorities'."""
+    """Return when the server's certificate expires, in ms. That certificate is the first in the file, before
+    those of its issuers.
+    """
     from cryptography import x509
 
     with open(path, "rb") as file:
@@ -258,11 +277,12 @@ def _refuse_password() -> str:
 
 
 class ClientTls:
-    """How a dialer checks a server's certificate.
+    """Defines how a client verifies a server's certificate.
 
     Args:
-        authority: returns the certificate of whom it trusts (PEM); None: those whom this machine trusts.
-        name: the name that the certificate must have; "": the host that is dialed.
+        authority: Returns the trusted authority's certificate (PEM), or None to use this machine's trust
+            store.
+        name: The name that the server's certificate must have. If empty, the dialed host name is used.
     """
 
     def __init__(self, authority: Callable[[], bytes | None], name: str = "") -> None:
@@ -272,7 +292,9 @@ class ClientTls:
 
     @classmethod
     def by_secret(cls, secret: bytes) -> ClientTls:
-        """For those who know the cluster's secret."""
+        """Create the settings for a client that knows the cluster's secret, and trusts the authority derived
+        from it.
+        """
 
         def authority() -> bytes:
             from raftlog.security.authority import Authority
@@ -282,30 +304,35 @@ class ClientTls:
         return cls(authority, CLUSTER_NAME)
 
     async def options(self, host: str) -> dict[str, Any]:
-        """Arguments for ``loop.create_connection``."""
+        """Return the TLS keyword arguments for ``loop.create_connection``."""
         if self._context is None:
             await asyncio.to_thread(self._make)
         return {"ssl": self._context, "server_hostname": self._name or host}
 
     def _make(self) -> None:
-        """Keep the context even if nobody waits for it any more: on a busy machine the first takes
-        seconds."""
+        """Create and store the SSL context.
+
+        The context is stored here so that it survives if the caller has timed out. On a busy machine,
+        creating the first one takes seconds.
+        """
         authority = self._authority()
         context = ssl.create_default_context() if authority is None else trust(authority)
         if self._name == CLUSTER_NAME:
-            # Whoever knows the secret can make a new one. Wrong clocks must not keep brokers apart.
+            # Skip the validity dates, so that wrong clocks cannot keep brokers apart. This is safe because
+            # any holder of the secret could issue a new certificate.
             context.verify_flags |= _NO_CHECK_TIME
         self._context = context
 
 
 def trust(authority: bytes) -> ssl.SSLContext:
-    """For clients that trust these certificates (PEM) and no others.
+    """Return a client SSL context that trusts only the given PEM certificates.
 
     Raises:
-        ValueError: there are none.
+        ValueError: The data contains no certificates.
     """
-    text = authority.decode("ascii", "ignore")  # names beside the certificates may have other characters
-    if not text:  # Python would trust whom this machine trusts
+    # Comments between the certificates may contain non-ASCII characters.
+    text = authority.decode("ascii", "ignore")
+    if not text:  # With empty data, Python would fall back to this machine's trust store.
         raise ValueError("there are no certificates")
     try:
         return ssl.create_default_context(cadata=text)
@@ -314,7 +341,9 @@ def trust(authority: bytes) -> ssl.SSLContext:
 
 
 def untrusted(error: ssl.SSLCertVerificationError, host: str, port: int) -> UntrustedCertificate:
-    """The error for a server whose certificate was refused: what is wrong with it, and what to do."""
+    """Build the error for a rejected server certificate, which says what is wrong with it and how to
+    fix it.
+    """
     code = error.verify_code
     if code == _EXPIRED:
         what, hint = "has expired", "renew it, and compare the clocks of both machines"
@@ -332,6 +361,9 @@ def untrusted(error: ssl.SSLCertVerificationError, host: str, port: int) -> Untr
 
 
 def own_names(*hosts: str) -> list[str]:
-    """The names for a broker's certificate: where it is reached, and what everybody calls it on its node.
-    Names beyond ASCII are left out, because certificates cannot have them as they are."""
+    """Return the names for a broker's certificate: the given hosts, this machine's host name, and the
+    loopback names.
+
+    Non-ASCII names are omitted, because certificates cannot contain them unencoded.
+    """
     return list(filter(str.isascii, [*hosts, socket.gethostname(), "localhost", "127.0.0.1", "::1"]))

@@ -1,26 +1,28 @@
-"""A connection inside calls of an actor, for clients that can call it but reach no port.
+"""Tunnels a connection through actor calls, for clients that can call a broker's actor but cannot reach its
+port.
 
 ::
 
     dialing side                                                  serving side
 
-    connection  bytes     call 7: these bytes, read so far        bytes   connection
-    as ever     ------->  -------------------------------------->  -----> as ever
+    ordinary    bytes     call 7: new bytes, bytes read so far    bytes   ordinary
+    connection  ------->  -------------------------------------->  -----> connection
                 <-------  <--------------------------------------  <-----
-                          its answer, when there are bytes to say,
-                          or another call has come, or after HOLD_S
+                          the call returns when there is data to send,
+                          when another call arrives, or after HOLD_S
 
-A call passes bytes to one method of the broker's actor, and returns bytes. Each end of a tunnel is an asyncio
-transport, so everything above it (handshake, frames, limits) is the same as on TCP.
+Each call passes bytes to one method of the broker's actor, and returns bytes. Each end of a tunnel is an
+asyncio transport, so everything above it (handshake, frames, limits) works as it does on TCP.
 
-- *Waiting.* If there is nothing to answer, the call is held until there is, so a request and its answer cost
-  one call. Each tunnel has at most HELD_MAX held calls, for HOLD_S at most, and there are at most TUNNELS_MAX
-  tunnels, because Ray runs only 1,000 calls of an actor at once.
-- *Order.* Calls may overtake each other, so messages are numbered and processed in that order.
-- *Windows.* Each side says how much of the other's stream it has read; at most WINDOW_BYTES may be unread. A
-  message has at most CHUNK_BYTES, which Ray still passes within a call and not through its object store.
-- *The end.* If a call fails or is not answered, or if a client stops calling, the connection is broken.
-  Nothing is sent twice.
+- *Long polling.* If there is nothing to return, the call is held until there is, so a request and its
+  response cost one call. Each tunnel has at most HELD_MAX held calls, each for at most HOLD_S. There are at
+  most TUNNELS_MAX tunnels, because Ray runs only 1,000 calls of an actor at once.
+- *Ordering.* Calls may overtake each other, so messages are numbered and processed in that order.
+- *Flow control.* Each side reports how much of the other's stream it has read, and at most WINDOW_BYTES may
+  be unread. A message has at most CHUNK_BYTES, which Ray still passes inline rather than through its object
+  store.
+- *Failure.* If a call fails or does not return, or if a client stops calling, the connection is broken.
+  Nothing is retransmitted.
 """
 
 from __future__ import annotations
@@ -38,46 +40,46 @@ from raftlog.net.network import StreamProtocol, deliver
 CHUNK_BYTES: Final = 96 * 1024
 WINDOW_BYTES: Final = 4 * 1024 * 1024
 CALLS_MAX: Final = 4
-"""Limit for the calls of one tunnel at one time."""
+"""The maximum number of concurrent actor calls for one tunnel."""
 HELD_MAX: Final = 2
 HOLD_S: Final = 10.0
 ANSWER_S: Final = 5.0
-"""If a call is not answered this long after HOLD_S, it never will be."""
+"""A call that has not returned within this time after HOLD_S is considered lost."""
 TUNNELS_MAX: Final = 128
 
 OPEN: Final = 1
-"""Flag of a tunnel's first message."""
+"""The flag that marks a tunnel's first message."""
 END: Final = 2
-"""Flag of the last message of each side."""
+"""The flag that marks the last message of each side."""
 GONE: Final = 4
-"""Flag of an answer: there is no such tunnel (any more)."""
+"""The flag in a response which means that the tunnel does not exist, or no longer exists."""
 
 _HEAD: Final = struct.Struct(">16sQQB")
 _HIGH_WATER: Final = 64 * 1024
 
 
 class Message(NamedTuple):
-    """The content of a call, or of its answer."""
+    """One tunnel message, which is the argument or the result of an actor call."""
 
     tunnel: bytes
-    """Id of the tunnel: 16 bytes, chosen by the dialing side."""
+    """The tunnel's id: 16 bytes that the dialing side chooses."""
     number: int
-    """Each side numbers its messages from 0."""
+    """The message's sequence number. Each side numbers its messages from 0."""
     read: int
-    """How many bytes of the other side's stream were read."""
+    """How many bytes of the other side's stream the sender has read, for flow control."""
     flags: int
     data: bytes
 
     def encode(self) -> bytes:
-        """The bytes to send."""
+        """Encode the message as bytes."""
         return _HEAD.pack(self.tunnel, self.number, self.read, self.flags) + self.data
 
     @classmethod
     def decode(cls, encoded: bytes) -> Message:
-        """Undo :meth:`encode`.
+        """Decode a message that :meth:`encode` produced.
 
         Raises:
-            ProtocolError: these bytes are not a message.
+            ProtocolError: The bytes are not a valid message.
         """
         if len(encoded) < _HEAD.size:
             raise ProtocolError(f"invalid tunnel message of {len(encoded)} bytes")
@@ -86,11 +88,12 @@ class Message(NamedTuple):
 
 
 class TunnelEnd(asyncio.Transport):
-    """What both ends have in common. Subclasses decide in ``_send_messages`` when a message is sent.
+    """The base class for both ends of a tunnel. Subclasses decide in ``_send_messages`` when to send a
+    message.
 
     Args:
-        tunnel: its id.
-        peer: the other end, for logs.
+        tunnel: The tunnel's id.
+        peer: A description of the other end, for log lines.
     """
 
     def __init__(self, tunnel: bytes, peer: str) -> None:
@@ -109,14 +112,14 @@ class TunnelEnd(asyncio.Transport):
         self._unread_bytes = 0
         self._read = 0
         self._read_reported = 0
-        """The number of bytes read that was last sent to the peer."""
+        """The count of bytes read that was last reported to the peer."""
         self._is_reading = True
         self._high, self._low = _HIGH_WATER, _HIGH_WATER // 4
         self._write_paused = False
         self._send_scheduled = False
         self._closing = False
         self._ended = False
-        """The last message was sent, or nobody would read it."""
+        """True once the last message has been sent, or the peer can no longer receive it."""
 
     # -- the transport's interface ---------------------------------------------------------------------------
 
@@ -152,13 +155,13 @@ class TunnelEnd(asyncio.Transport):
         self._loop.call_soon(self._deliver_and_report)
 
     def close(self) -> None:
-        """Send everything that was written, then close."""
+        """Flush all buffered data, then close the tunnel."""
         if not self._closing:
             self._closing = True
             self._schedule_send()
 
     def abort(self) -> None:
-        """Close now, and drop what was not sent."""
+        """Close the tunnel immediately, dropping unsent data."""
         self._closing = True
         self._drop()
         self._schedule_send()
@@ -174,7 +177,9 @@ class TunnelEnd(asyncio.Transport):
         protocol.connection_made(self)
 
     def _schedule_send(self) -> None:
-        """Send at the end of this turn of the loop, together with what is written until then."""
+        """Schedule a send for the end of this event loop iteration, so that all writes until then are
+        batched.
+        """
         if not self._send_scheduled and not self._ended:
             self._send_scheduled = True
             self._loop.call_soon(self._run_scheduled_send)
@@ -185,7 +190,9 @@ class TunnelEnd(asyncio.Transport):
             self._send_messages()
 
     def _has_news(self) -> bool:
-        """Whether there is a reason to send a message."""
+        """Return whether a message is due: there is data that fits the window, a window update, or a close to
+        report.
+        """
         if self._read - self._read_reported > WINDOW_BYTES // 2:
             return True
         if not self._unsent_bytes:
@@ -193,7 +200,7 @@ class TunnelEnd(asyncio.Transport):
         return self._sent - self._read_by_peer < WINDOW_BYTES
 
     def _message(self, flags: int = 0) -> bytes:
-        """The next message, with as many unsent bytes as it may have."""
+        """Build the next message, with as much unsent data as the size limit and the window allow."""
         data = self._take()
         if self._closing and not self._unsent_bytes:
             flags |= END
@@ -228,10 +235,10 @@ class TunnelEnd(asyncio.Transport):
     # -- what arrives ----------------------------------------------------------------------------------------
 
     def _receive(self, message: Message) -> None:
-        """Take a message, and process all whose turn it is.
+        """Buffer a received message, and process all messages that are next in sequence.
 
         Raises:
-            ProtocolError: the peer violates the protocol.
+            ProtocolError: The peer has violated the protocol.
         """
         number = message.number
         if not self._expected <= number < self._expected + 2 * CALLS_MAX or number in self._out_of_order:
@@ -254,7 +261,9 @@ class TunnelEnd(asyncio.Transport):
                 raise ProtocolError("the peer of a tunnel sent more than its window allows")
             self._deliver()
         if message.flags & END:
-            self._deliver(even_if_paused=True)  # the peer cannot read any answers that reading might wait for
+            # Deliver even while paused: the peer has closed, so it will never read the responses that the
+            # pause may be waiting for.
+            self._deliver(even_if_paused=True)
             if not self._closing:
                 self._protocol.eof_received()
             self._finish(None)
@@ -271,14 +280,14 @@ class TunnelEnd(asyncio.Transport):
         self._deliver()
         self._schedule_send()
 
-    # -- the end ---------------------------------------------------------------------------------------------
+    # -- closing ---------------------------------------------------------------------------------------------
 
     def _drop(self) -> None:
         self._unsent.clear()
         self._unsent_bytes = 0
 
     def _finish(self, error: Exception | None) -> None:
-        """Nothing more will be sent; the protocol is told so."""
+        """End the tunnel: drop all buffers, and notify the protocol that the connection is lost."""
         if self._ended:
             return
         self._ended = self._closing = True
@@ -289,6 +298,6 @@ class TunnelEnd(asyncio.Transport):
 
 
 def as_protocol(made: Any) -> StreamProtocol:
-    """Check the result of a protocol factory."""
+    """Assert that a protocol factory returned a stream protocol, and return that protocol."""
     assert isinstance(made, asyncio.Protocol | asyncio.BufferedProtocol), "a tunnel carries a stream of bytes"
     return made

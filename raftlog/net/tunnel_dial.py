@@ -1,4 +1,4 @@
-"""The dialing end of a tunnel; see ``tunnel``."""
+"""The client end of a connection that is tunnelled through actor calls. See ``tunnel``."""
 
 from __future__ import annotations
 
@@ -23,25 +23,29 @@ from raftlog.net.tunnel import (
 )
 
 Call: TypeAlias = Callable[[bytes], asyncio.Future[bytes]]
-"""Makes a call; the future has its answer or its error. It is never cancelled."""
+"""A function that makes one actor call, and returns a future for its result. The future is never
+cancelled.
+"""
 
 _BUSY_BYTES: Final = CHUNK_BYTES // 2
-"""After an answer longer than this, more will follow, so as many calls as allowed wait for it."""
+"""A response larger than this suggests that more data will follow, so the client keeps the maximum number of
+calls waiting for it.
+"""
 
 
 async def dial(
     call: Call, protocol_factory: Callable[[], StreamProtocol], peer: str, *, timeout: float
 ) -> tuple[asyncio.Transport, StreamProtocol]:
-    """Open a connection inside calls, as ``Network.connect`` does on TCP.
+    """Open a connection that is tunnelled through actor calls, as ``Network.connect`` does for TCP.
 
     Args:
-        call: sends a message to the serving side.
-        protocol_factory: makes the protocol.
-        peer: the serving side, for logs.
-        timeout: seconds.
+        call: Sends a message to the serving side.
+        protocol_factory: Creates the protocol.
+        peer: A description of the serving side, for log lines.
+        timeout: The seconds to wait for the first response.
 
     Raises:
-        ConnectionLost: the call failed or was not answered in time, or there is no running broker.
+        ConnectionLost: The call failed or timed out, or the actor has no running broker.
     """
     tunnel = DialedTunnel(call, peer)
     try:
@@ -51,7 +55,7 @@ async def dial(
             first = Message.decode(await asyncio.shield(opened))
     except TimeoutError:
         raise ConnectionLost(f"{peer} does not answer within {timeout:g} s") from None
-    except Exception as error:  # whatever error a call fails with, there is no connection
+    except Exception as error:  # Any failure of the call means that there is no connection.
         raise ConnectionLost(f"cannot call {peer}: {_brief(error)}") from error
     if first.flags & GONE:
         raise ConnectionLost(f"{peer} has no running broker")
@@ -61,17 +65,17 @@ async def dial(
 
 
 def _brief(error: BaseException) -> str:
-    """The first line of an error, without the remote traceback after it."""
+    """Return the first line of an error's message, without the remote traceback that follows it."""
     lines = str(error).splitlines()
     return lines[0] if lines else type(error).__name__
 
 
 class DialedTunnel(TunnelEnd):
-    """The end that makes the calls.
+    """The client end of a tunnel, which makes the actor calls.
 
     Args:
-        call: makes a call.
-        peer: the serving side, for logs.
+        call: Makes one actor call.
+        peer: A description of the serving side, for log lines.
     """
 
     def __init__(self, call: Call, peer: str) -> None:
@@ -79,19 +83,19 @@ class DialedTunnel(TunnelEnd):
         self._call = call
         self._peer = peer
         self._calls: dict[int, float] = {}
-        """Call number -> when it was made, in order."""
+        """Maps the number of each pending call to the time when it was made, oldest first."""
         self._calls_wanted = 1
-        """Number of calls that should wait for the server's data."""
+        """The number of calls to keep pending, so that the server can return data at any time."""
         self._serial = 0
         self._is_gone = False
         self._answer_timer: asyncio.TimerHandle | None = None
 
     def opening(self) -> bytes:
-        """The first message."""
+        """Return the message that opens the tunnel."""
         return self._message(OPEN)
 
     def begin(self, protocol: StreamProtocol, first: Message) -> None:
-        """The tunnel is open."""
+        """Attach the protocol to the opened tunnel, and process the server's first response."""
         self._answer_timer = self._loop.call_later(HOLD_S, self._check_oldest_call)
         self._begin(protocol)
         self._take_answer(first)
@@ -133,7 +137,7 @@ class DialedTunnel(TunnelEnd):
             self._is_gone = True
             if not answer.flags & GONE:
                 self._receive(answer)
-            if not self._calls:  # the other end's last message may still arrive
+            if not self._calls:  # While calls are pending, the server's last message may still arrive.
                 self._fail(ConnectionLost(f"{self._peer} no longer knows the connection"))
             return
         self._calls_wanted = CALLS_MAX if len(answer.data) > _BUSY_BYTES else 1

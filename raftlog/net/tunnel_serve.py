@@ -1,4 +1,4 @@
-"""The serving ends of tunnels; see ``tunnel``."""
+"""The server ends of connections that are tunnelled through actor calls. See ``tunnel``."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from raftlog.net.tunnel import (
 )
 
 SILENT_S: Final = HOLD_S + ANSWER_S
-"""A client always has a pending call, so one without any for this long is gone."""
+"""A live client always has a call pending, so a tunnel without any call for this time is closed."""
 
 
 class Tunnels:
-    """All tunnels to one server.
+    """Holds all open tunnels to one server.
 
     Args:
-        accept: makes the protocol of a new connection.
+        accept: Creates the protocol for a new connection.
     """
 
     def __init__(self, accept: Callable[[], StreamProtocol]) -> None:
@@ -44,10 +44,10 @@ class Tunnels:
         return len(self._open)
 
     def exchange(self, encoded: bytes) -> asyncio.Future[bytes]:
-        """Handle a call. The future has its answer, at once or within HOLD_S.
+        """Handle one actor call, and return a future that completes with the response within HOLD_S.
 
         Raises:
-            ProtocolError: the bytes are not a message of a tunnel.
+            ProtocolError: The bytes are not a valid tunnel message.
         """
         message = Message.decode(encoded)
         tunnel = self._open.get(message.tunnel)
@@ -68,7 +68,7 @@ class Tunnels:
 
 
 def _refusal(tunnel: bytes) -> bytes:
-    """Refuse a new tunnel. The client sees a refused handshake."""
+    """Build the response that rejects a new tunnel. The client sees it as a rejected handshake."""
     logger.warning("refused a connection: %d tunnels are open", TUNNELS_MAX)
     error = Busy(f"{TUNNELS_MAX} clients already reach the broker through calls of its actor")
     head = encode_head(Kind.REFUSED, 0, HANDSHAKE_VERSION, 0, encode_error(error))
@@ -76,11 +76,11 @@ def _refusal(tunnel: bytes) -> bytes:
 
 
 class ServedTunnel(TunnelEnd):
-    """The end that is called.
+    """The server end of a tunnel, which responds to the actor calls.
 
     Args:
-        tunnel: its id.
-        gone: called with the id when the tunnel ends.
+        tunnel: The tunnel's id.
+        gone: Called with the id when the tunnel ends.
     """
 
     def __init__(self, tunnel: bytes, gone: Callable[[bytes], None]) -> None:
@@ -92,7 +92,7 @@ class ServedTunnel(TunnelEnd):
         self._idle_timer = self._loop.call_later(SILENT_S, self._check_idle)
 
     def open(self, protocol: StreamProtocol, message: Message) -> asyncio.Future[bytes]:
-        """Open the tunnel; its first call is answered at once."""
+        """Open the tunnel, and respond to its first call immediately."""
         self._begin(protocol)
         answer = self.exchange(message)
         if self._held:
@@ -100,7 +100,7 @@ class ServedTunnel(TunnelEnd):
         return answer
 
     def exchange(self, message: Message) -> asyncio.Future[bytes]:
-        """Take a message, and hold the call until there is an answer."""
+        """Receive a message, and hold its call open until there is something to return."""
         answer: asyncio.Future[bytes] = self._loop.create_future()
         self._called_at = self._loop.time()
         timer = self._loop.call_later(HOLD_S, self._on_hold_timeout, answer)
@@ -127,11 +127,13 @@ class ServedTunnel(TunnelEnd):
         answer, timer = self._held.popleft()
         timer.cancel()
         encoded = self._message()
-        if not answer.done():  # the caller may be gone
+        if not answer.done():  # The caller may have been cancelled.
             answer.set_result(encoded)
 
     def _on_hold_timeout(self, answer: asyncio.Future[bytes]) -> None:
-        """A call was held for HOLD_S. It is the oldest one, because all are held for the same time."""
+        """Respond to a call that has been held for HOLD_S. It is the oldest call, because all are held for
+        the same time.
+        """
         if self._held and self._held[0][0] is answer:
             self._answer()
 

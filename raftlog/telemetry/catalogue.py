@@ -1,8 +1,9 @@
 """The definitions of all metrics: name, kind, tags and description. No other metrics are exported.
 
 Names follow Prometheus' conventions: ``raftlog_``, what is measured, its unit, and ``_total`` for counters.
-Ray adds the prefix ``ray_``. All metrics have the tag ``cluster``, and those of brokers also ``broker``. Some
-have tags for topics, groups and partitions, as long as there are not too many (see :func:`limit_series`).
+Ray adds the prefix ``ray_``. All metrics have the tag ``cluster``, and broker metrics also have ``broker``.
+Some have tags for topics, groups and partitions, as long as that does not create too many series (see
+:func:`limit_series`).
 """
 
 from __future__ import annotations
@@ -12,29 +13,30 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 ALL_TOGETHER: Final = "*"
-"""Replaces the name of a topic, group or partition if there are too many: the value then covers all of
-them."""
+"""The tag value that replaces the name of a topic, group or partition when a metric has too many series. The
+metric's value is then the sum over all of them.
+"""
 
 
 class Kind(Enum):
-    """What the numbers of a metric mean."""
+    """The Prometheus type of a metric."""
 
     COUNTER = "counter"
-    """A sum that only grows while its process runs."""
+    """A total that only increases while its process runs."""
     GAUGE = "gauge"
-    """The current value."""
+    """A current value that can go up and down."""
     HISTOGRAM = "histogram"
-    """Single observations, from a sample of all events."""
+    """A distribution of individual observations, taken from a sample of all events."""
 
 
 class Metric(NamedTuple):
-    """One metric.
+    """The definition of one metric.
 
     Args:
-        name: for Prometheus, without Ray's prefix.
-        kind: what its numbers mean.
-        description: shown with the metric.
-        tags: besides ``cluster`` and, for brokers, ``broker``.
+        name: The Prometheus name, without Ray's prefix.
+        kind: The metric's type.
+        description: The help text that is shown with the metric.
+        tags: The names of its tags, in addition to ``cluster`` and, for brokers, ``broker``.
     """
 
     name: str
@@ -44,13 +46,13 @@ class Metric(NamedTuple):
 
 
 class Sample(NamedTuple):
-    """Current values of one metric.
+    """The current values of one series of a metric.
 
     Args:
-        metric: which.
-        values: for a counter its sum, and for a gauge its value (one number each); for a histogram the
-            observations since the last sample.
-        tags: values of the metric's tags.
+        metric: The metric's definition.
+        values: A single number for a counter or a gauge. For a histogram, the observations since the last
+            sample.
+        tags: The values of the metric's tags.
     """
 
     metric: Metric
@@ -63,7 +65,7 @@ LATENCY_BOUNDARIES_S: Final = (
     *(0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0),
 )
 
-# -- of brokers: what goes through ---------------------------------------------------------------------------
+# -- broker metrics: throughput ------------------------------------------------------------------------------
 
 PRODUCED_RECORDS = Metric(
     "raftlog_produced_records_total", Kind.COUNTER, "Records appended by leaders of this broker.", ("topic",)
@@ -108,7 +110,7 @@ TRANSACTIONS = Metric(
     ("outcome",),
 )
 
-# -- of brokers: how long it takes ---------------------------------------------------------------------------
+# -- broker metrics: latency ---------------------------------------------------------------------------------
 
 PRODUCE_SECONDS = Metric(
     "raftlog_produce_seconds",
@@ -129,7 +131,7 @@ LOOP_DELAY = Metric(
     "How late the broker's event loop was at its last sample.",
 )
 
-# -- of brokers: replicas ------------------------------------------------------------------------------------
+# -- broker metrics: replicas --------------------------------------------------------------------------------
 
 REPLICAS = Metric(
     "raftlog_replicas",
@@ -158,7 +160,7 @@ LEADERSHIPS_LOST = Metric(
 )
 REPAIRS = Metric("raftlog_repairs_total", Kind.COUNTER, "Damaged replicas that were repaired.")
 
-# -- of brokers: what waits ----------------------------------------------------------------------------------
+# -- broker metrics: backlogs and storage --------------------------------------------------------------------
 
 JOURNAL_BYTES = Metric("raftlog_journal_pending_bytes", Kind.GAUGE, "Bytes appended and not yet durable.")
 JOURNAL_AGE = Metric(
@@ -243,7 +245,7 @@ STORAGE_FAULT = Metric(
     "raftlog_storage_fault", Kind.GAUGE, "1 while the device is full or has failed: nothing is acknowledged."
 )
 
-# -- of the cluster, by its controller -----------------------------------------------------------------------
+# -- cluster metrics, from the controller --------------------------------------------------------------------
 
 OFFLINE = Metric("raftlog_offline_partitions", Kind.GAUGE, "Partitions without a leader.")
 PARTITIONS = Metric("raftlog_partitions", Kind.GAUGE, "Partitions of all topics, internal ones included.")
@@ -268,8 +270,11 @@ CLUSTER_METRICS: Final = (OFFLINE, PARTITIONS, BROKERS, MOVES, OBSERVATION_AGE)
 
 
 def limit_series(samples: Iterable[Sample], series_max: int) -> list[Sample]:
-    """Limit each metric with tags to ``series_max`` series. If there are more, the values of its last tags
-    are replaced by ``ALL_TOGETHER``, one tag after another, and the series that become equal are added up."""
+    """Limit each tagged metric to ``series_max`` series.
+
+    While a metric has more, the values of its tags are replaced by ``ALL_TOGETHER``, one tag at a time
+    starting with the last. Series that become identical are summed.
+    """
     by_metric: dict[Metric, dict[tuple[str, ...], Sequence[float]]] = {}
     for metric, values, tags in samples:
         by_metric.setdefault(metric, {})[tags] = values

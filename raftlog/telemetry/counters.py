@@ -1,7 +1,8 @@
 """Counters for hot paths: plain numbers that are incremented in place and sampled every few seconds.
 
-Counters only grow while their process runs; readers compute differences. Latencies are measured for a sample
-that is spread evenly over all events, so the cost of measuring does not grow with their number.
+Counters only increase while their process runs, and readers compute differences. Latencies are measured for a
+sample that is spread evenly over all events, so the cost of measuring does not grow with the number of
+events.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from dataclasses import dataclass, field
 from typing import Final
 
 SAMPLES_PER_INTERVAL: Final = 200
-"""About how many latencies are measured between two readings."""
+"""The approximate number of latencies to measure between two readings."""
 
 
 class Latency:
-    """Latencies of every n-th event. On a hot path::
+    """Samples the latency of every n-th event. Use it like this on a hot path::
 
         latency.count += 1
         if latency.count >= latency.next:
@@ -24,8 +25,8 @@ class Latency:
             latency.add(clock() - began)
 
     Attributes:
-        count: number of events.
-        next: the next event to be measured has at least this number.
+        count: The number of events so far.
+        next: The next event is measured once ``count`` reaches this value.
     """
 
     __slots__ = ("_counted", "_stride", "_taken", "count", "next")
@@ -44,8 +45,10 @@ class Latency:
             self._taken.append(seconds)
 
     def take(self) -> list[float]:
-        """The latencies measured since the last call, in seconds. The number of events since then determines
-        how many are skipped from now on."""
+        """Return the latencies measured since the last call, in seconds.
+
+        The number of events since that call determines the sampling rate from now on.
+        """
         taken, self._taken = self._taken, []
         self._stride = 1 + (self.count - self._counted) // SAMPLES_PER_INTERVAL
         self._counted = self.count
@@ -55,14 +58,14 @@ class Latency:
 
 @dataclass(slots=True)
 class Traffic:
-    """Traffic of one topic through one broker."""
+    """The traffic of one topic through one broker."""
 
     records_in: int = 0
-    """Records appended by leaders here; a few may never have been committed."""
+    """The records that leaders on this broker have appended. A few of them may never have been committed."""
     bytes_in: int = 0
-    """Bytes of their batches as received, compressed."""
+    """The size of the appended batches as received, including their compression."""
     bytes_out: int = 0
-    """Bytes sent to consumers, as stored on disk."""
+    """The bytes sent to consumers, measured as they are stored on disk."""
 
 
 @dataclass(slots=True)
@@ -70,18 +73,18 @@ class Counters:
     """The counters of one broker.
 
     Args:
-        clock: seconds, precise and never going back. The event loop's own time is not enough, because it does
-            not advance during a turn.
+        clock: Returns precise monotonic seconds. The event loop's own time is not enough, because it does not
+            advance within a loop iteration.
     """
 
     clock: Callable[[], float]
     topics: dict[str, Traffic] = field(default_factory=dict)
     deleted: Traffic = field(default_factory=Traffic)
-    """Of all topics that were deleted."""
+    """The combined traffic of all deleted topics."""
     produce: Latency = field(default_factory=Latency)
-    """From a batch's append by the leader until it is committed and applied."""
+    """The latency from the leader's append of a batch until the batch is committed and applied."""
     fetch: Latency = field(default_factory=Latency)
-    """From when a fetch has something to return until the answer is sent."""
+    """The latency from when a fetch has something to return until its response is sent."""
     elections_won: int = 0
     leaderships_lost: int = 0
     transactions_begun: int = 0
@@ -89,14 +92,16 @@ class Counters:
     transactions_aborted: int = 0
 
     def traffic(self, topic: str) -> Traffic:
-        """The counters of a topic. They outlive the replicas that use them."""
+        """Return the traffic counters of a topic, creating them if needed. They outlive the replicas that use
+        them.
+        """
         found = self.topics.get(topic)
         if found is None:
             found = self.topics[topic] = Traffic()
         return found
 
     def forget_deleted(self, existing: Collection[str]) -> None:
-        """Only these topics are left."""
+        """Fold the counters of all topics that are not in ``existing`` into the total for deleted topics."""
         for topic in [each for each in self.topics if each not in existing]:
             gone, deleted = self.topics.pop(topic), self.deleted
             deleted.records_in += gone.records_in
@@ -104,7 +109,7 @@ class Counters:
             deleted.bytes_out += gone.bytes_out
 
     def totals(self) -> dict[str, int]:
-        """Sums for the rates in `raftlog status`."""
+        """Return the totals from which `raftlog status` computes its rates."""
         topics = (self.deleted, *self.topics.values())
         return {
             "records_in": sum(each.records_in for each in topics),

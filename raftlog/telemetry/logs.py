@@ -1,7 +1,7 @@
-"""Log lines that people and programs can read.
+"""Log lines that both people and programs can read.
 
-An event is logged with a name and fields besides its sentence (:func:`log_event`). Nothing is logged per
-record. Depending on the format, a line looks like one of these::
+An event is logged with a name and structured fields in addition to its message (:func:`log_event`). Nothing
+is logged per record. Depending on the format, a line looks like one of these::
 
     2026-03-01 12:00:00,123 INFO raftlog.broker: broker 2: orders/0 leads in term 7
     time=2026-03-01T12:00:00.123Z level=info logger=raftlog.broker event=leader_won broker=2 topic=orders …
@@ -31,7 +31,7 @@ FILE_BYTES_MAX: Final = 64 * 1024 * 1024
 FILES_KEPT: Final = 3
 
 _PLAIN: Final = re.compile(r"[^\s=\"\\]+")
-"""Values of logfmt that need no quotes."""
+"""Matches logfmt values that need no quotes."""
 _OURS: Final = "raftlog-handler"
 
 
@@ -41,18 +41,18 @@ def log_event(
     """Log one line about an event.
 
     Args:
-        logger: below ``raftlog``.
-        level: of the logging module.
-        event: its name in snake_case, the same for all events of this kind.
-        message: the sentence, with placeholders for ``args``.
-        fields: for programs: broker, topic, partition, term, …
+        logger: A logger below ``raftlog``.
+        level: A level of the logging module.
+        event: The event's name in snake_case, which is the same for all events of this kind.
+        message: The human-readable message, with placeholders for ``args``.
+        fields: Machine-readable fields, such as broker, topic, partition and term.
     """
     if logger.isEnabledFor(level):
         logger.log(level, message, *args, extra={"event": event, "fields": fields}, stacklevel=2)
 
 
 def _items(record: logging.LogRecord) -> Iterator[tuple[str, Any]]:
-    """The fields of a line, in order."""
+    """Yield the (key, value) fields of a structured log line, in order."""
     time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
     yield "time", time.removesuffix("+00:00") + "Z"
     yield "level", record.levelname.lower()
@@ -67,18 +67,18 @@ def _items(record: logging.LogRecord) -> Iterator[tuple[str, Any]]:
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object per line."""
+    """Formats each log record as one JSON object on one line."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line."""
+        """Return the record as a line of JSON."""
         return _json(dict(_items(record)))
 
 
 class LogfmtFormatter(logging.Formatter):
-    """``key=value`` pairs. Values with special characters are quoted as in JSON."""
+    """Formats log records as ``key=value`` pairs. Values with special characters are quoted as in JSON."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line."""
+        """Return the record as a logfmt line."""
         return " ".join(f"{key}={_quoted(value)}" for key, value in _items(record))
 
 
@@ -88,28 +88,31 @@ def _quoted(value: object) -> str:
 
 
 def _json(value: object) -> str:
-    """JSON whose strings hold nothing that a terminal would obey."""
+    """Encode a value as JSON, escaping any characters that a terminal would interpret."""
     found = json.dumps(value, default=str, ensure_ascii=False)
     return found if visible(found) == found else json.dumps(value, default=str)
 
 
 class TextFormatter(logging.Formatter):
-    """Lines for people. What belongs to the line above, such as a traceback, is indented: no text in it can
-    pretend to be a line of its own."""
+    """Formats log records for people to read.
+
+    Continuation lines, such as those of a traceback, are indented, so that no text in them can pass for a log
+    line of its own.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line, and the traceback if there is one."""
+        """Return the log line, followed by the indented traceback if there is one."""
         line, newline, rest = super().format(record).partition("\n")
         return line + (newline + visible(rest, lines=True)).replace("\n", "\n  ")
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - it is logging's
-        """The line, without a traceback."""
+        """Return the log line without its traceback, with control characters escaped."""
         record.message = visible(record.message)
         return super().formatMessage(record)
 
 
 def formatter(log_format: str) -> logging.Formatter:
-    """The formatter of that name: "text", "logfmt" or "json"."""
+    """Return the formatter for a log format: "text", "logfmt" or "json"."""
     ensure(log_format in FORMATS, log_format)
     if log_format == JSON:
         return JsonFormatter()
@@ -119,13 +122,16 @@ def formatter(log_format: str) -> logging.Formatter:
 
 
 def configure(log_format: str, level: str, file: Path | None) -> None:
-    """Configure the loggers below ``raftlog`` in this process. Only for raftlog's own processes; elsewhere
-    the application decides. A later call replaces the earlier configuration.
+    """Configure the loggers below ``raftlog`` in this process. A later call replaces the earlier
+    configuration.
+
+    Use this only in raftlog's own processes. Elsewhere, the application configures logging.
 
     Args:
-        log_format: see :func:`formatter`.
-        level: the lowest level to log.
-        file: gets all lines, and is rotated; warnings also go to stderr. None: everything goes to stderr.
+        log_format: See :func:`formatter`.
+        level: The lowest level to log.
+        file: A rotated file that receives all lines, while warnings also go to stderr. If None, everything
+            goes to stderr.
     """
     ours = logging.getLogger("raftlog")
     ours.setLevel(level)

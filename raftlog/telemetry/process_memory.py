@@ -1,4 +1,4 @@
-"""How much memory this process takes."""
+"""Measures the memory use of this process."""
 
 from __future__ import annotations
 
@@ -9,13 +9,17 @@ from pathlib import Path
 from typing import Final
 
 _STATM: Final = Path("/proc/self/statm")
-"""Sizes in pages: all that is mapped, what of it is resident, … (proc_pid_statm(5))."""
+"""The file that lists this process's memory sizes in pages: first the mapped size, then the resident size
+(see proc_pid_statm(5)).
+"""
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 
 
 def resident_bytes() -> int:
-    """What the process has in memory, as ``top`` shows it (RES). Cached files do not count. Without
-    ``/proc``, as on macOS, the most that it ever had."""
+    """Return the resident memory of this process, as ``top`` shows it (RES). Cached files do not count.
+
+    Without ``/proc``, as on macOS, return the peak resident memory instead.
+    """
     try:
         return int(_STATM.read_bytes().split()[1]) * _PAGE_BYTES
     except FileNotFoundError:

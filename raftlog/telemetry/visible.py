@@ -1,8 +1,11 @@
-"""Text of others, as people may see it: names, client ids and messages can hold what a terminal obeys, what
-begins a new line, or what turns the order of letters round. Commands that people copy can hold
-what a shell obeys, and addresses can hold passwords.
+"""Makes untrusted text safe to display.
 
-Nothing else quotes for a shell or shows an address that was given (``tests/style/test_shown_texts.py``).
+Names, client ids and messages can contain terminal escape sequences, line breaks, or characters that reverse
+the text direction. Commands that users copy can contain shell metacharacters, and addresses can contain
+passwords.
+
+No other module may quote for a shell or display a user-supplied address
+(``tests/style/test_shown_texts.py``).
 """
 
 from __future__ import annotations
@@ -13,9 +16,9 @@ from typing import Final
 from urllib.parse import unquote
 
 _HIDDEN: Final = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-"""Control characters, separators of lines, overrides of the direction of writing, halves of characters."""
+"""Matches control characters, line separators, text direction overrides and lone surrogates."""
 _IN_TEXT: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
-"""The same without what ends lines and aligns columns."""
+"""Matches the same unsafe characters as ``_HIDDEN``, except for line breaks and tabs."""
 _SCHEME: Final = r"[a-zA-Z][a-zA-Z0-9+.-]{0,30}://"
 _ADDRESS: Final = re.compile(rf"(?P<scheme>\s*{_SCHEME})?(?P<rest>.*)", re.DOTALL)
 _NEXT_ADDRESS: Final = re.compile(r",(?=\s*https?://)")
@@ -25,31 +28,34 @@ _PASSWORD: Final = re.compile(rf"\s*{_SCHEME}[^/?#@]*:.*@", re.DOTALL)
 
 
 def visible(text: str, *, lines: bool = False) -> str:
-    r"""Write characters that are no text as JSON and Python do: ``\u001b``, ``\u202e``.
+    r"""Escape unprintable characters as JSON and Python do, for example ``\u001b`` or ``\u202e``.
 
     Args:
-        text: anything.
-        lines: it may have several lines, and tabs.
+        text: Any string.
+        lines: If True, line breaks and tabs are kept.
     """
     return (_IN_TEXT if lines else _HIDDEN).sub(_escaped, text)
 
 
 def shell_word(text: str) -> str:
-    """Write a text as one word of a command that somebody may copy into bash or zsh."""
+    """Quote a string as one word of a command that a user may copy into bash or zsh."""
     if visible(text) == text:
         word = shlex.quote(text)
-        return f"'{word}'" if word.startswith("=") else word  # zsh would look for a program
+        # zsh would expand an unquoted "=name" to the path of that program.
+        return f"'{word}'" if word.startswith("=") else word
     escaped = text.replace("\\", "\\\\").replace("'", "\\'")
     return f"$'{visible(escaped)}'"
 
 
 def shell_command(command: str, /, *arguments: object, **options: object) -> str:
-    """Write a command that somebody may copy, in backticks. Every value is one word, and never an option.
+    """Format a command, in backticks, for a user to copy. Every value is quoted as one word, and is never
+    mistaken for an option.
 
     Args:
-        command: its fixed words, such as "raftlog queues delete".
-        arguments: its values.
-        options: ``group="a"`` is ``--group a``, ``from_=1`` is ``--from 1``, True a flag, and None nothing.
+        command: The fixed words, such as "raftlog queues delete".
+        arguments: The positional values.
+        options: ``group="a"`` becomes ``--group a``, and ``from_=1`` becomes ``--from 1``. True becomes a
+            flag, and None is omitted.
     """
     values = [str(each) for each in arguments]
     named = []
@@ -62,19 +68,20 @@ def shell_command(command: str, /, *arguments: object, **options: object) -> str
 
 
 def shown_address(address: str) -> str:
-    """Write a URL or an address, or URLs with commas between them, without logins and parameters.
+    """Redact the credentials and query parameters in a URL, an address, or a comma-separated list of URLs.
 
-    It need not be valid: passwords have slashes and other signs that nobody has encoded. So all that may be
-    a part of one is left out.
+    The input need not be valid, because passwords may contain slashes and other unencoded characters.
+    Everything that could be part of a password is therefore removed.
     """
     return ",".join(_split_secrets(each)[0] for each in _NEXT_ADDRESS.split(address))
 
 
 def shown_error(error: object, address: str = "") -> str:
-    """Write what a library or a server says, with its URLs as :func:`shown_address` has them.
+    """Return the message of an error from a library or server, with its URLs redacted as by
+    :func:`shown_address`.
 
     Args:
-        address: whose login may also be in the text by itself.
+        address: An address whose credentials are also redacted where they appear on their own in the message.
     """
     text = str(error)
     for each in _NEXT_ADDRESS.split(address):
@@ -84,12 +91,14 @@ def shown_error(error: object, address: str = "") -> str:
 
 
 def has_password(url: str) -> bool:
-    """Whether a URL may have ``user:password@``, also one that parsers take for a host, a port and a path."""
+    """Return whether a URL may contain ``user:password@``, even if parsers would read that part as a host,
+    port and path.
+    """
     return _PASSWORD.match(url) is not None
 
 
 def _split_secrets(address: str) -> tuple[str, list[str]]:
-    """One address as it is shown, and what is left out of it."""
+    """Return the redacted form of one address, and the secrets that were removed from it."""
     found = _ADDRESS.match(address)
     assert found is not None, "every text matches"
     scheme, rest = found["scheme"] or "", found["rest"]
@@ -98,7 +107,8 @@ def _split_secrets(address: str) -> tuple[str, list[str]]:
     parameters = _PARAMETERS.search(place)
     secrets = [login, login.partition(":")[2], parameters[0][1:] if parameters else ""]
     shown = ("…@" if at else "") + _PARAMETERS.sub(r"\1…", place)
-    if "?" in login or "#" in login:  # the @ may be in a parameter
+    # The @ may be inside a query parameter, so nothing after it is safe to show.
+    if "?" in login or "#" in login:
         shown = "…"
     return scheme + shown, [each for each in secrets if each]
 
