@@ -1,7 +1,14 @@
-"""The archive: a folder of an object store (or of a shared file system) that keeps what a cluster's disks may
-lose.
+"""The archive: a folder in an object store or on a shared file system that preserves a cluster's data if its
+disks are lost.
 
-The package may import ``raftlog.errors``, ``raftlog.record`` and ``raftlog.storage``. Begin reading with
-:mod:`raftlog.archive.bucket`, the interface to the store. ``open_bucket`` finds the right one for a URL, and
-``trial`` finds out whether it can keep an archive.
+An archive holds three main kinds of objects:
+
+- A *volume* is an immutable file with older records of one partition, named by its content.
+- A *tail* is an archived log segment. It holds snapshots and recent log entries of many Raft groups. The part
+  of a tail that belongs to one group is a *piece*, and a *frame* is the encoded form of one log entry.
+- A *cut* is a snapshot of the whole cluster. It lists the tails from which a cluster can be restored.
+
+This package may import ``raftlog.errors``, ``raftlog.record`` and ``raftlog.storage``. Start reading at
+:mod:`raftlog.archive.bucket`, the interface to the store. ``open_bucket`` picks the implementation for a URL,
+and ``trial`` tests whether a store is suitable for an archive.
 """

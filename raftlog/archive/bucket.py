@@ -1,14 +1,16 @@
-"""The ``Bucket`` interface: an archive touches its objects only through it. Tests pass a simulated one.
+"""Defines the ``Bucket`` interface, through which all archive objects are accessed. Tests pass a simulated
+one.
 
-A Bucket is rooted in one folder. Names are relative to it, with "/" between parts. Objects are written as a
-whole and never changed, so a reader sees all of an object or nothing.
+A Bucket is rooted in one folder. Object names are relative to that folder, with "/" as the separator. Objects
+are written atomically and never modified in place, so a reader sees either a complete object or none.
 
-Errors name the object:
+Every error names the object:
 
-- FileNotFoundError: there is no such object.
-- FileExistsError: :meth:`Bucket.create` found one.
-- ArchiveUnavailable: the store does not answer, or not now. The same call may succeed later.
-- ArchiveRefused: the store answers, and will say the same again: a right or the bucket itself is missing.
+- FileNotFoundError: The object does not exist.
+- FileExistsError: :meth:`Bucket.create` found an existing object.
+- ArchiveUnavailable: The store is unreachable or temporarily failing. A retry may succeed.
+- ArchiveRefused: The store rejected the request because a permission or the bucket itself is missing. A retry
+  will fail in the same way.
 """
 
 from __future__ import annotations
@@ -25,40 +27,51 @@ class Found(NamedTuple):
     name: str
     size: int
     modified_ms: int
-    """When it was written, by the store's clock."""
+    """The time at which the object was written, by the store's clock."""
 
 
 class Bucket(Protocol):
-    """A folder of an object store."""
+    """A folder in an object store."""
 
     @property
     def url(self) -> str:
-        """Where it is, for messages. It has no credentials."""
+        """The folder's URL, for use in messages. It contains no credentials."""
 
     @property
     def keeps_versions(self) -> bool:
-        """Whether what is removed stays as an older version, as far as writes have told."""
+        """True if the store keeps removed objects as old versions, judging by its responses to writes
+        so far.
+        """
 
     async def create(self, name: str, data: Buffer) -> None:
-        """Write an object that must not exist yet. Of several who try at once, one succeeds.
+        """Write an object that must not exist yet. If several callers try at the same time, exactly one
+        succeeds.
 
         Raises:
-            FileExistsError: there is one. It may be one's own, if an earlier call had no clear outcome.
-            ArchiveUnavailable: ``indeterminate`` says whether the object may have been written all the same,
-                now or later.
+            FileExistsError: The object exists. It may be the caller's own, if an earlier call had an unknown
+                outcome.
+            ArchiveUnavailable: The request failed. If ``indeterminate`` is set, the object may have been
+                written anyway, or may still appear later.
         """
 
     async def put(self, name: str, *parts: Buffer) -> None:
-        """Write an object of these bytes, one after another, in place of an earlier one of that name. They
-        are not copied, so nobody may change them any more, even if this is cancelled."""
+        """Write the concatenation of ``parts`` as an object, replacing any object of that name.
+
+        The buffers are not copied, so the caller must not modify them afterwards, even if the call is
+        cancelled.
+        """
 
     async def read(self, name: str, start: int = 0, size: int | None = None) -> Buffer:
-        """Read ``size`` bytes from ``start`` on, or all that follow; fewer at the end of the object."""
+        """Read ``size`` bytes from position ``start``, or all remaining bytes if ``size`` is None. Fewer
+        bytes are returned at the end of the object.
+        """
 
     def list(self, folder: str, after: str = "") -> AsyncIterator[Sequence[Found]]:
-        """Yield the objects below ``folder`` in parts, sorted by name, from behind ``after`` on. What was
-        written or removed meanwhile may be missing or not. (Stores do not agree on the order of ``a!`` and
-        ``a/b``, so no archive has such names.)"""
+        """Yield the objects under ``folder`` in pages, sorted by name, starting after the name ``after``.
+
+        Objects that are written or removed during the listing may or may not be included. Stores disagree on
+        the order of ``a!`` and ``a/b``, so archives never use such names.
+        """
 
     async def remove(self, names: Sequence[str]) -> None:
-        """Remove these objects, as far as they exist."""
+        """Remove these objects, ignoring any that do not exist."""

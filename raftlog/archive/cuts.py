@@ -1,22 +1,22 @@
-"""Cuts: what a whole cluster was at one moment, so that another one can go on from there.
+"""Reads and writes *cuts*: snapshots of a whole cluster, from which another cluster can be restored.
 
 ::
 
-    cuts/0000000000000007    which tails belong together
-    tails/…                  pieces of the logs of many Raft groups, and snapshots below them
-    volumes/…                the records below the snapshots
+    cuts/0000000000000007    the list of tails that make up the snapshot
+    tails/…                  archived log segments: entries and snapshots of many Raft groups
+    volumes/…                the records that precede those snapshots
 
-Of each group a cut has a chain of *pieces*: the newest snapshot, and all log entries behind it, which several
-tails may have::
+For each Raft group, a cut has a chain of *pieces*: the group's newest snapshot and all log entries after it.
+The pieces may be spread over several tails::
 
     tail 1   snapshot 40, entries 41 … 60
     tail 2                entries 61 … 75
-    tail 3   snapshot 70, entries 76 … 90        from now on tail 1 is not needed for this group
+    tail 3   snapshot 70, entries 76 … 90        from now on, this group does not need tail 1
     tail 4                entries 91 … 93
-    tail 5                entries 91 … 98        joins what was written since tail 3, so tail 4 is not needed
+    tail 5                entries 91 … 98        merges everything since tail 3, so tail 4 is not needed
 
-Cuts have one sequence of numbers for all clusters that ever use the folder, and each is created only if it is
-absent. So of two clusters that want to go on from the same cut, one can.
+All clusters that ever use the folder share one sequence of cut numbers, and a cut is created only if its
+number is still free. If two clusters try to continue from the same cut, only one of them succeeds.
 """
 
 from __future__ import annotations
@@ -46,37 +46,39 @@ RUNNING: Final = 0
 CLEAN_STOP: Final = 1
 TAKEOVER: Final = 2
 FIRST_CUT_S: Final = 90
-"""The first cut of a cluster follows its start within this time."""
+"""A cluster creates its first archive cut (cluster snapshot) within this many seconds of starting."""
 _CUT_MAGIC: Final = b"RLOGCUTS"
 _INDEX_MAGIC: Final = b"RLOGTAIL"
 _VERSION: Final = 1
 _ENTRIES_VERSION: Final = 2
-"""Of tails with log entries."""
+"""The format version of archived log segments (tails) that contain log entries, and not only snapshots."""
 _READS_AT_ONCE: Final = 32
 _CHECKED_AT_ONCE: Final = 1000
 _CUT_NAME: Final = re.compile(f"{CUTS}/[0-9a-f]{{16}}")
 _LISTED_MAX: Final = 3
 
 Group: TypeAlias = tuple[bytes, int]
-"""A Raft group: topic id and partition."""
+"""Identifies a Raft group by its topic id and partition number."""
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
-    """What a tail has of one Raft group."""
+    """Describes the part of an archived log segment (tail) that belongs to one Raft group."""
 
     topic_id: bytes
     partition: int
     index: int
-    """Of the log entry after which the snapshot was taken; 0: there is no snapshot."""
+    """The index of the last log entry that the snapshot covers, or 0 if the piece has no snapshot."""
     position: int
-    """Where the bytes of the snapshot's file begin in the tail. The log entries follow them."""
+    """The byte position of the encoded snapshot in the archived segment. The log entries follow the
+    snapshot.
+    """
     length: int
-    """Of the snapshot's file."""
+    """The length of the encoded snapshot in bytes."""
     first_index: int = 0
-    """Of the log entries; 0: there are none."""
+    """The index of the first log entry in this piece, or 0 if it has no entries."""
     last_index: int = 0
     last_crc: int = 0
-    """Of the last entry, or of the one after which the snapshot was taken; 0: unknown."""
+    """The checksum of the last log entry that this piece or its snapshot covers, or 0 if unknown."""
     entries_length: int = 0
 
     @property
@@ -85,91 +87,109 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def end(self) -> int:
-        """Index of the last log entry that it covers."""
+        """The index of the last log entry that this piece covers."""
         return self.last_index or self.index
 
     @property
     def is_whole(self) -> bool:
-        """Whether a log can begin with this piece alone."""
+        """True if the group's log can be restored from this piece without any earlier one."""
         return self.first_index <= self.index + 1
 
     def replaces(self, earlier: Piece) -> bool:
-        """Whether nobody needs the earlier piece of this group any more: a snapshot or the same entries are
-        here."""
+        """Return whether this piece makes an earlier piece of the same group obsolete, by covering its
+        entries with a snapshot or by repeating them.
+        """
         return self.is_whole or earlier.end <= self.index or earlier.first_index >= self.first_index
 
 
 class Tail(msgspec.Struct, frozen=True, array_like=True):
-    """A tail that belongs to a cut."""
+    """A reference to an archived log segment (tail), as stored in a cut (cluster snapshot)."""
 
     name: str
     index_position: int
-    """The pieces are listed behind the last one, from here to the end."""
+    """The byte position of the segment's index, which lists its pieces and extends to the end of the
+    object.
+    """
 
 
 class Cut(msgspec.Struct, frozen=True, array_like=True):
-    """One cut."""
+    """A snapshot of the whole cluster in the archive, stored as a list of archived log segments (tails)."""
 
     number: int
     token: bytes
-    """16 random bytes: whose it is."""
+    """16 random bytes, by which a writer recognises its own cut after a create with an unknown outcome."""
     cluster_id: str
     level: int
     """The cluster's feature level."""
     kind: int
-    """CLEAN_STOP; TAKEOVER: a cluster has begun from the cut before, and this one has its tails; or RUNNING:
-    the cluster goes on."""
+    """Why the cut was created. RUNNING is a periodic snapshot of a running cluster, and CLEAN_STOP is the
+    final one of a shutdown. TAKEOVER records that a cluster has started from the previous cut, and lists the
+    same log segments (tails).
+    """
     wall_ms: int
-    """All that was acknowledged by then is in the cut. Of a takeover: when that was."""
+    """Everything acknowledged before this wall-clock time is in the snapshot. For a takeover, this is the
+    time of the takeover.
+    """
     tails: tuple[Tail, ...]
     next_s: int = 0
-    """The cluster will create the next one within so many seconds, if it still runs; 0: it does not say."""
+    """If the cluster is still running, it creates its next cut (snapshot) within this many seconds. The value
+    0 means that it makes no such promise.
+    """
     left_out: tuple[Group, ...] = ()
-    """Partitions without a leader, of which the cut has only what was there earlier."""
+    """The partitions that had no leader when the snapshot was taken. For them, it has only previously
+    archived data.
+    """
     follows_stop: bool = False
-    """Of a takeover: the cut before was a clean stop, so nothing is missing."""
+    """True for a takeover whose preceding cut (cluster snapshot) was a clean stop, so that no records are
+    lost.
+    """
     gaps: int = 0
-    """Of a takeover from an older or a damaged cut: how many gaps of offsets may be in what is left behind.
-    Partitions that have fewer catch up, before they leave those of this loss."""
+    """For a takeover from an older or damaged cut (cluster snapshot): the maximum number of offset gaps in
+    the abandoned data. A partition with fewer gaps first catches up to this number, and then adds the gaps
+    for this restore, so that no offset is reused.
+    """
     missing: tuple[str, ...] = ()
-    """Of a takeover: what the archive had lost, in sentences."""
+    """For a takeover: human-readable descriptions of the data that the archive had lost."""
     ends: tuple[tuple[bytes, int, int], ...] | None = None
-    """Of a takeover: (topic id, partition, offset up to which the cluster began with its records). None: it
-    began with its own disks, or did not say."""
+    """For a takeover: (topic id, partition, end offset) of the records that the new cluster started with. The
+    value is None if the cluster started from its own disks, or did not record this.
+    """
     moved_to: str = ""
-    """The cluster has left this folder, for the archive at this URL or for ``NO_ARCHIVE``."""
+    """If not empty, the cluster has stopped using this folder. The value is its new archive URL, or
+    ``NO_ARCHIVE``.
+    """
 
     @property
     def time(self) -> str:
-        """``wall_ms`` for messages."""
+        """``wall_ms`` formatted for messages."""
         return f"{datetime.fromtimestamp(self.wall_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def cut_name(number: int) -> str:
-    """Name of a cut."""
+    """Return the object name of the cut (cluster snapshot) with this number."""
     return f"{CUTS}/{number:016x}"
 
 
 def cut_number(name: str) -> int:
-    """The number in the name of a cut."""
+    """Return the number in the object name of a cut (cluster snapshot)."""
     return int(name.rpartition("/")[2], 16)
 
 
 async def list_cuts(bucket: Bucket) -> list[Found]:
-    """All cuts, in the order of their numbers. Whatever else somebody has put there does not count.
+    """List all cuts (cluster snapshots) in ascending order, ignoring any other objects in their folder.
 
     Raises:
-        ArchiveUnavailable, ArchiveRefused.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     return [each async for part in bucket.list(CUTS) for each in part if _CUT_NAME.fullmatch(each.name)]
 
 
 async def newest_cut(bucket: Bucket) -> Cut | None:
-    """The newest cut; None if there is none.
+    """Return the newest cut (cluster snapshot), or None if there is none.
 
     Raises:
-        DamagedData: it is corrupt.
-        ArchiveUnavailable, ArchiveRefused.
+        DamagedData: The newest cut is corrupt.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     name = ""
     for _ in range(_LISTED_MAX):
@@ -177,14 +197,18 @@ async def newest_cut(bucket: Bucket) -> Cut | None:
         if not found:
             return None
         name = found[-1].name
-        with suppress(FileNotFoundError):  # somebody has removed it since, or the listing was old
+        with suppress(FileNotFoundError):  # The object has just been removed, or the listing was stale.
             return await read_cut(bucket, name)
     raise ArchiveUnavailable(f"{bucket.url}/{name} is listed, and is not there")
 
 
 async def newest_readable_cut(bucket: Bucket, cluster_id: str) -> Cut | None:
-    """As :func:`newest_cut`, but instead of a damaged cut the one before, with the number of the newest one:
-    the next cut has to follow that. If all are damaged, it names nothing, and is this cluster's."""
+    """Return the newest undamaged cut (cluster snapshot), or None if there are no cuts.
+
+    If the newest cut is damaged, an earlier one is returned, but with the newest number, because the next cut
+    must follow that number. If all cuts are damaged, the result is an empty cut that belongs to
+    ``cluster_id``.
+    """
     names = [each.name for each in await list_cuts(bucket)]
     for name in reversed(names):
         try:
@@ -207,10 +231,10 @@ async def newest_readable_cut(bucket: Bucket, cluster_id: str) -> Cut | None:
 
 
 async def read_cuts(bucket: Bucket) -> dict[int, Cut | None]:
-    """All cuts by their numbers, in order; None: it is damaged.
+    """Return all cuts (cluster snapshots) by number, in ascending order. A damaged cut maps to None.
 
     Raises:
-        ArchiveUnavailable, ArchiveRefused.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     found: dict[int, Cut | None] = {}
 
@@ -220,7 +244,7 @@ async def read_cuts(bucket: Bucket) -> dict[int, Cut | None]:
         except DamagedData:
             found[cut_number(name)] = None
         except FileNotFoundError:
-            pass  # it has gone meanwhile
+            pass  # The object was removed after it was listed.
 
     listed = iter(await list_cuts(bucket))
     while some := tuple(islice(listed, _READS_AT_ONCE)):
@@ -229,32 +253,32 @@ async def read_cuts(bucket: Bucket) -> dict[int, Cut | None]:
 
 
 async def read_cut(bucket: Bucket, name: str) -> Cut:
-    """Read a cut.
+    """Read the cut (cluster snapshot) with this object name.
 
     Raises:
-        FileNotFoundError: there is none of that name.
-        DamagedData, ArchiveUnavailable, ArchiveRefused.
+        FileNotFoundError: There is no such cut.
+        DamagedData, ArchiveUnavailable, ArchiveRefused: The cut is corrupt, or a request to the store failed.
     """
     return decode_checked_as(Cut, _CUT_MAGIC, _VERSION, await bucket.read(name), name)
 
 
 async def create_cut(bucket: Bucket, cut: Cut) -> None:
-    """Create a cut.
+    """Write a new cut (cluster snapshot) to the archive.
 
     Raises:
-        FileExistsError: another cluster has created the one with this number.
-        ArchiveUnavailable: it may be there all the same.
+        FileExistsError: Another cluster has already created a cut with this number.
+        ArchiveUnavailable: The request failed, but the cut may have been created anyway.
     """
     await bucket.create(cut_name(cut.number), encode_cut(cut))
 
 
 def encode_cut(cut: Cut) -> bytes:
-    """The content of a cut's object."""
+    """Encode a cut (cluster snapshot) as the content of its archive object."""
     return encode_checked(_CUT_MAGIC, _VERSION, msgspec.msgpack.encode(cut))
 
 
 class Part(NamedTuple):
-    """What to write of one group into a tail."""
+    """The snapshot and entries of one Raft group that are to be written to an archived log segment (tail)."""
 
     topic_id: bytes
     partition: int
@@ -263,13 +287,13 @@ class Part(NamedTuple):
 
     @property
     def size(self) -> int:
-        """Bytes, without the snapshot's header."""
+        """The size in bytes, excluding the snapshot's header."""
         snapshot = 0 if self.snapshot is None else len(self.snapshot.data)
         return snapshot + sum(entry.size for entry in self.entries)
 
 
 async def write_tail(bucket: Bucket, parts: Sequence[Part]) -> tuple[Tail, list[Piece]]:
-    """Write a tail, and return also what its index says."""
+    """Write an archived log segment (tail). Return a reference to it, and the pieces that its index lists."""
     pieces, position = [], 0
     content: list[Buffer] = []
     for part in parts:
@@ -293,10 +317,10 @@ async def write_tail(bucket: Bucket, parts: Sequence[Part]) -> tuple[Tail, list[
 
 
 async def read_pieces(bucket: Bucket, tail: Tail) -> list[Piece]:
-    """The list of a tail's pieces.
+    """Read the index of an archived log segment (tail), and return the pieces that it lists.
 
     Raises:
-        DamagedData: it is corrupt, or gone.
+        DamagedData: The segment is corrupt or missing.
     """
     return _parse_index(await _read(bucket, tail, tail.index_position, None), tail)
 
@@ -306,10 +330,11 @@ def _parse_index(data: Buffer, tail: Tail) -> list[Piece]:
 
 
 async def read_indexes(bucket: Bucket, tails: Iterable[Tail]) -> dict[Tail, list[Piece] | None]:
-    """The pieces of each of these tails, in their order; None: it is damaged or gone.
+    """Read the indexes of these archived log segments (tails). Map each segment, in the given order, to its
+    pieces, or to None if it is damaged or missing.
 
     Raises:
-        ArchiveUnavailable, ArchiveRefused.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
 
     async def read(tail: Tail) -> list[Piece] | None:
@@ -326,10 +351,10 @@ async def read_indexes(bucket: Bucket, tails: Iterable[Tail]) -> dict[Tail, list
 
 
 async def read_piece(bucket: Bucket, tail: Tail, piece: Piece) -> Buffer:
-    """The bytes of a piece, unchecked.
+    """Return the bytes of one piece of an archived log segment (tail), without verifying them.
 
     Raises:
-        DamagedData: the tail is gone.
+        DamagedData: The segment is missing.
     """
     size = piece.length + piece.entries_length
     return await _read(bucket, tail, piece.position, size) if size else b""
@@ -343,7 +368,7 @@ async def _read(bucket: Bucket, tail: Tail, start: int, size: int | None) -> Buf
 
 
 class Place(NamedTuple):
-    """Bytes of an object."""
+    """A byte range in an archive object."""
 
     name: str
     position: int
@@ -351,39 +376,40 @@ class Place(NamedTuple):
 
 
 class Contents(NamedTuple):
-    """What a cut has of one group."""
+    """The snapshot and log entries that the archive has for one Raft group."""
 
     snapshot: LogSnapshot | None
-    """None: the log begins with the first entry."""
+    """The group's snapshot, or None if the log starts at its first entry."""
     entries: list[Entry]
-    """All that follow the snapshot."""
+    """All log entries after the snapshot."""
 
 
 class Pieces:
-    """The pieces of a cut: of each group those that are needed.
+    """Indexes a cut (cluster snapshot): tracks which pieces of archived log segments each Raft group needs.
 
     Args:
-        bucket: that has them.
+        bucket: The archive folder that holds the segments.
     """
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
         self._chains: dict[Group, list[tuple[Tail, Piece]]] = {}
         self._tails: dict[Tail, int] = {}
-        """The size of each, in the order in which they were written."""
+        """The size of each needed log segment (tail), in the order in which the segments were written."""
         self._uses: Counter[Tail] = Counter()
 
     @classmethod
     async def read(cls, bucket: Bucket, cut: Cut, lost: set[Tail] | None = None) -> Pieces:
-        """Read which pieces there are.
+        """Build the index of a cut (cluster snapshot) by reading the indexes of its log segments (tails).
 
         Args:
-            lost: gets the tails that are damaged or gone. Nobody knows which groups they had. So of each
-                group only what was written before them counts, unless its log begins anew in a later tail.
+            lost: If given, damaged or missing segments are added to this set. There is no way to know which
+                Raft groups such a segment contained. Each group therefore keeps only what was written before
+                it, unless a later segment has a self-contained piece of that group.
 
         Raises:
-            DamagedData: a tail is damaged or gone, and ``lost`` is None.
-            ArchiveUnavailable, ArchiveRefused.
+            DamagedData: A segment is damaged or missing, and ``lost`` is None.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         found, has_gap, continued = cls(bucket), False, set[Group]()
         for tail, pieces in (await read_indexes(bucket, cut.tails)).items():
@@ -404,46 +430,49 @@ class Pieces:
 
     @property
     def topics(self) -> set[bytes]:
-        """Ids of the topics of which there is something."""
+        """The ids of the topics that have archived data."""
         return {topic_id for topic_id, _ in self._chains}
 
     @property
     def tails(self) -> tuple[Tail, ...]:
-        """The tails that are needed, in the order in which they were written."""
+        """The archived log segments (tails) that are still needed, in the order in which they were
+        written.
+        """
         return tuple(self._tails)
 
     @property
     def sizes(self) -> dict[Tail, int]:
-        """How many bytes each of these tails has."""
+        """The size in bytes of each archived log segment (tail) that is still needed."""
         return self._tails.copy()
 
     @property
     def groups(self) -> set[Group]:
-        """The groups of which there is something."""
+        """The Raft groups that have archived data."""
         return set(self._chains)
 
     def has(self, topic_id: bytes, partition: int) -> bool:
-        """Whether there is something of this group."""
+        """Return whether this Raft group has archived data."""
         return (topic_id, partition) in self._chains
 
     def chain(self, group: Group) -> Sequence[tuple[Tail, Piece]]:
-        """The pieces of a group, in the order in which they were written."""
+        """Return the archived pieces of a Raft group's log, in the order in which they were written."""
         return self._chains.get(group, ())
 
     def end(self, topic_id: bytes, partition: int) -> tuple[int, int]:
-        """(index, crc) of the last log entry that there is of a group; (0, 0): nothing is known."""
+        """Return (index, crc) of the group's last archived log entry, or (0, 0) if it is unknown."""
         chain = self._chains.get((topic_id, partition))
         if not chain or not chain[-1][1].last_crc:
             return 0, 0
         return chain[-1][1].end, chain[-1][1].last_crc
 
     def snapshot_index(self, topic_id: bytes, partition: int) -> int:
-        """Index of the newest snapshot that there is of a group; 0: there is none."""
+        """Return the index of the group's newest archived snapshot, or 0 if there is none."""
         return max((piece.index for _, piece in self._chains.get((topic_id, partition), ())), default=0)
 
     def without(self, tails: Collection[Tail]) -> Pieces:
-        """What there would be if the newest tails, which are these, did not exist. Of a group that then lacks
-        its beginning, there would be nothing."""
+        """Return a view without the given log segments (tails), which must be the newest ones. A Raft group
+        that would lose the beginning of its log is left out entirely.
+        """
         older = type(self)(self._bucket)
         for group, chain in self._chains.items():
             kept = [each for each in chain if each[0] not in tails]
@@ -452,18 +481,20 @@ class Pieces:
         return older
 
     def size(self, topic_id: bytes, partition: int) -> int:
-        """How many bytes there are of a group; 0: nothing."""
+        """Return the total size in bytes of the group's archived pieces, or 0 if it has none."""
         chain = self._chains.get((topic_id, partition), ())
         return sum(piece.length + piece.entries_length for _, piece in chain)
 
     def groups_in(self, tails: Collection[Tail]) -> Iterator[Group]:
-        """The groups that need one of these tails."""
+        """Yield the Raft groups that need at least one of these archived log segments (tails)."""
         for group, chain in self._chains.items():
             if any(tail in tails for tail, _ in chain):
                 yield group
 
     def entry_places(self, topic_id: bytes, partition: int) -> tuple[Place, ...]:
-        """Where the log entries of a group are, in order. Some may be below its newest snapshot."""
+        """Return the byte ranges that hold the group's archived log entries, in order. Some of the entries
+        may precede the group's newest snapshot.
+        """
         return tuple(
             Place(tail.name, piece.position + piece.length, piece.entries_length)
             for tail, piece in self._chains.get((topic_id, partition), ())
@@ -471,11 +502,11 @@ class Pieces:
         )
 
     async def contents(self, topic_id: bytes, partition: int) -> Contents:
-        """All that there is of a group.
+        """Read the group's newest snapshot and all log entries after it.
 
         Raises:
-            DamagedData: there is nothing, or it is corrupt.
-            ArchiveUnavailable, ArchiveRefused.
+            DamagedData: The group has no archived data, or the data is corrupt.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         chain = self._chains.get((topic_id, partition))
         if chain is None:
@@ -494,10 +525,11 @@ class Pieces:
         return Contents(snapshot, entries)
 
     async def is_sound(self, tail: Tail) -> bool:
-        """Read a tail, and say whether what is needed of it is undamaged.
+        """Read an archived log segment (tail), and return whether all pieces that are still needed are
+        intact.
 
         Raises:
-            ArchiveUnavailable, ArchiveRefused.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         try:
             data = memoryview(await _read(self._bucket, tail, 0, None))
@@ -510,10 +542,11 @@ class Pieces:
         return True
 
     async def snapshot(self, topic_id: bytes, partition: int) -> LogSnapshot:
-        """The snapshot of a group of which there is no log entry, as after a clean stop.
+        """Read the snapshot of a Raft group that has no log entries after it, as is the case after a clean
+        stop.
 
         Raises:
-            DamagedData: there is none, or it is corrupt.
+            DamagedData: The snapshot is missing or corrupt, or log entries follow it.
         """
         snapshot, entries = await self.contents(topic_id, partition)
         if snapshot is None or entries:
@@ -524,18 +557,18 @@ class Pieces:
     # -- changes ---------------------------------------------------------------------------------------------
 
     def copy(self) -> Pieces:
-        """The same, to be changed apart."""
+        """Return a copy that can be modified independently."""
         other = type(self)(self._bucket)
         other._chains = {group: chain.copy() for group, chain in self._chains.items()}
         other._tails, other._uses = self._tails.copy(), self._uses.copy()
         return other
 
     def add(self, tail: Tail, pieces: Sequence[Piece], known: Sequence[Piece] | None = None) -> None:
-        """Add the pieces of a later tail, and forget those that they replace.
+        """Add the pieces of a newer log segment (tail), and drop the pieces that they replace.
 
         Args:
-            pieces: all that the tail has.
-            known: those that follow what is here; None: all do.
+            pieces: All pieces in the segment.
+            known: The pieces to add, namely those that continue the chains held here. If None, all are added.
         """
         size = tail.index_position + CHECKED_HEADER_BYTES + len(msgspec.msgpack.encode(pieces))
         for piece in pieces if known is None else known:
@@ -547,13 +580,15 @@ class Pieces:
             self._release(each for each in before if each not in kept)
 
     def forget(self, is_needed: Callable[[Group], bool]) -> None:
-        """Forget all groups but those that are needed."""
+        """Drop all Raft groups for which ``is_needed`` returns False."""
         for group in [each for each in self._chains if not is_needed(each)]:
             self._release(self._chains.pop(group))
 
     def lose(self, tails: Collection[Tail]) -> set[Group]:
-        """These tails are damaged or gone. Of each group that needs one, what was written before it is left.
-        Returns these groups."""
+        """Record that these log segments (tails) are damaged or missing, and return the affected Raft groups.
+
+        Each affected group keeps only the pieces that were written before the first lost one.
+        """
         affected = set(self.groups_in(tails))
         for group in affected:
             chain = self._chains.pop(group)
@@ -571,10 +606,10 @@ class Pieces:
 
 
 def parse_piece(data: Buffer, tail: Tail, piece: Piece) -> Contents:
-    """What the bytes of a piece say.
+    """Decode the bytes of a piece into a snapshot and log entries.
 
     Raises:
-        DamagedData: they are corrupt.
+        DamagedData: The bytes are corrupt.
     """
     if len(data) != piece.length + piece.entries_length:
         raise DamagedData(f"{tail.name} is cut short", path=tail.name, position=piece.position)
@@ -583,7 +618,7 @@ def parse_piece(data: Buffer, tail: Tail, piece: Piece) -> Contents:
 
 
 async def _check_piece(data: Buffer, tail: Tail, piece: Piece) -> None:
-    """As :func:`parse_piece`, but the event loop does other things meanwhile."""
+    """Verify a piece like :func:`parse_piece` does, but yield to the event loop periodically."""
     if piece.length:
         parse_snapshot(data[: piece.length], piece.index, tail.name)
     for number, _ in enumerate(_parse_entries(data, piece.length, tail)):
@@ -602,7 +637,7 @@ def _parse_entries(data: Buffer, position: int, tail: Tail) -> Iterator[Entry]:
 
 
 def _check_chain(snapshot: LogSnapshot | None, entries: Sequence[Entry], last: Tail) -> None:
-    """Check that each entry follows the one before."""
+    """Raise DamagedData unless each entry follows its predecessor, by index and by checksum chain."""
     index = 0 if snapshot is None else snapshot.index
     crc = None if snapshot is None else snapshot.crc
     for entry in entries:

@@ -1,10 +1,10 @@
-"""An archive in a folder of a file system that all nodes share (``file://``).
+"""Stores an archive in a folder on a file system that all nodes share (``file://``).
 
-Objects are files. Each is written under another name first, synced, and then gets its own: with a hard link,
-which fails if there is one already, or by renaming. Both are atomic, on NFS too.
+Each object is a file. The file is first written under a temporary name and synced. It then gets its final
+name, either by a hard link, which fails if the name exists, or by a rename. Both are atomic, even on NFS.
 
-Who is killed while it writes leaves an unfinished file. A day later the listings of others who write there
-remove it. Should its writer live after all, its write fails, and is repeated.
+A writer that is killed leaves its temporary file behind. Once that file is a day old, any other writer that
+lists the folder removes it. If the original writer turns out to be alive, its write fails and is retried.
 """
 
 from __future__ import annotations
@@ -30,20 +30,25 @@ from raftlog.record.frame import Buffer
 T = TypeVar("T")
 
 _PARTIAL: Final = ".partial-"
-"""Begins the names of files that are being written."""
+"""The name prefix of temporary files that are still being written."""
 _ABANDONED_S: Final = 86_400
 _LISTED: Final = 1000
 _THREADS: Final = 16
-"""They belong to the bucket alone: while a share hangs, so do they."""
+"""The size of the bucket's thread pool. The pool is not shared, because its threads block while a network
+file system hangs.
+"""
 _REFUSALS: Final = PermissionError, NotADirectoryError, IsADirectoryError
 
 
 class FolderBucket:
-    """Args:
-    folder: is made when something is written.
-    private: others than its owner may not read it.
-    exists: the folder was made before. If it is not there, the file system is not mounted: what were written
-        to the node's own disk instead would be missing everywhere else.
+    """A Bucket that stores objects as files in a folder.
+
+    Args:
+        folder: The root folder, which is created on the first write.
+        private: If True, only the owner may read the files.
+        exists: If True, the folder is known to have been created earlier. A missing folder then means that
+            the file system is not mounted, and operations fail, because data written to the node's local disk
+            would be invisible to all other nodes.
     """
 
     def __init__(self, folder: Path, private: bool = True, exists: bool = False) -> None:
@@ -51,7 +56,9 @@ class FolderBucket:
         self._exists = exists
         self._threads = ThreadPoolExecutor(_THREADS, "archive")
         self._clock_s: float | None = None
-        """What the file system's clock shows when the monotonic one shows 0; None: nothing was written."""
+        """The offset of the file system's clock from the monotonic clock. The value is None until the first
+        write.
+        """
         self._file_mode, self._folder_mode = (0o600, 0o700) if private else (0o666, 0o777)
 
     @property
@@ -80,7 +87,9 @@ class FolderBucket:
         await self._run(self._remove, names)
 
     async def _run(self, work: Callable[..., T], *arguments: object) -> T:
-        """Do the work in a thread. What a file system refuses for good is told from what may pass."""
+        """Run ``work`` in a thread. Permanent file system errors are raised as ArchiveRefused, and possibly
+        temporary ones as ArchiveUnavailable.
+        """
         try:
             return await asyncio.get_running_loop().run_in_executor(
                 self._threads, partial(self._checked, work, *arguments)
@@ -114,12 +123,15 @@ class FolderBucket:
                 self._clock_s = os.fstat(file.fileno()).st_mtime - time.monotonic()
             give_name(unfinished, path)
         except OSError as error:
-            error.filename = str(path)  # a full disk names none, and others the unfinished file
-            if isinstance(error, FileNotFoundError):  # somebody has removed the folder meanwhile
+            # Report the object's path. A disk-full error has no file name, and other errors name the
+            # temporary file.
+            error.filename = str(path)
+            if isinstance(error, FileNotFoundError):  # The folder was removed during the write.
                 raise ArchiveUnavailable(f"{self.url}: {error}", indeterminate=True) from error
             raise
         finally:
-            with contextlib.suppress(OSError):  # it has its own name by now, or the first error says why not
+            # The file has its final name by now, or else the original error is the one to report.
+            with contextlib.suppress(OSError):
                 unfinished.unlink()
         folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
@@ -128,7 +140,9 @@ class FolderBucket:
             os.close(folder)
 
     def _make_folder(self, folder: Path) -> None:
-        """As ``mkdir(parents=True)``, which would let others into the parents that it makes."""
+        """Create a folder and its parents. Unlike ``mkdir(parents=True)``, this restricts access to the
+        parents too.
+        """
         if not folder.is_dir():
             self._make_folder(folder.parent)
             try:
@@ -149,9 +163,11 @@ class FolderBucket:
             return b"".join(parts)
 
     def _walk(self, folder: str, after: str) -> Iterator[Found]:
-        """The objects below a folder, by name. A folder is entered where its name with "/" belongs, as in
-        object stores. Hidden files are no objects: file systems have their own, such as NFS for a file that
-        was removed while somebody reads it."""
+        """Yield the objects under a folder, sorted by name.
+
+        A subfolder sorts as if its name ended in "/", as in object stores. Hidden files are skipped, because
+        file systems create their own. NFS, for example, does so for a file that is removed while it is open.
+        """
         try:
             with os.scandir(self._path(folder)) as entries:
                 listed = sorted((entry.name + "/" * entry.is_dir(), entry) for entry in entries)
@@ -174,7 +190,7 @@ class FolderBucket:
     def _remove_if_abandoned(self, unfinished: os.DirEntry[str]) -> None:
         if self._clock_s is None:
             return
-        with contextlib.suppress(OSError):  # the next listing tries again
+        with contextlib.suppress(OSError):  # The next listing tries again.
             if unfinished.stat().st_mtime < self._clock_s + time.monotonic() - _ABANDONED_S:
                 os.unlink(unfinished)
 

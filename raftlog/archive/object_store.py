@@ -1,14 +1,14 @@
-"""An archive in S3, Google Cloud Storage, Azure, or a store that speaks the protocol of one of them.
+"""Stores an archive in S3, Google Cloud Storage, Azure, or a store that is compatible with one of them.
 
-The library retries reads, listings and ordinary writes by itself, and has threads of its own. It must not
-repeat a create: if the first answer was lost, the second says that the object exists, which is true, but not
-whose it is.
+The obstore library runs its own threads, and retries reads, listings and ordinary writes by itself. It must
+not retry a conditional create. If the first response was lost, the retry reports that the object exists, but
+not who created it.
 
-Whatever flows, arrives: silence is limited, and not the time of a request. A read that breaks off goes on
-where it was. For uploads see :mod:`raftlog.archive.pace`.
+Reads have an idle timeout instead of a total timeout, so a slow transfer succeeds as long as bytes keep
+arriving. An interrupted read resumes where it stopped. For upload timeouts, see :mod:`raftlog.archive.pace`.
 
-Credentials come from where programs on this node usually find them: environment variables, or the role of the
-machine or service account.
+Credentials come from the usual places on the node: environment variables, or the role of the machine or
+service account.
 """
 
 from __future__ import annotations
@@ -46,39 +46,47 @@ from raftlog.telemetry.visible import shown_address
 
 _KINDS: Final[dict[str, Any]] = {"s3": S3Store, "gs": GCSStore, "az": AzureStore}
 _SILENCE: Final = "30s"
-"""After so long without a byte an answer is not expected any more."""
+"""The idle timeout: a read is abandoned after this long without receiving a byte."""
 _NO_LIMIT: Final = "1day"
 _BACKOFF: Final = {"init_backoff": timedelta(seconds=0.5), "base": 3, "max_backoff": timedelta(seconds=8)}
-"""A store that asks to slow down gets two requests a second at first, and then fewer."""
+"""The retry backoff. A store that throttles requests gets two per second at first, and fewer after that."""
 _READING: Final = {"retry_timeout": timedelta(seconds=20), "max_retries": 6, "backoff": _BACKOFF}
 _WRITING: Final = {"retry_timeout": timedelta(minutes=10), "max_retries": 3, "backoff": _BACKOFF}
-"""A part that has been under way for minutes is worth another try. S3 takes its signature for 15 minutes."""
+"""The retry policy for uploads. A part is worth retrying even after minutes in flight, and S3 accepts its
+signature for 15 minutes.
+"""
 _CHECKSUM: Final = {"checksum_algorithm": "SHA256"}
 _PART_BYTES: Final = 8 << 20
-"""Larger objects are sent in parts of this size, several at a time."""
+"""Objects larger than this are uploaded in parts of this size, several at a time."""
 _PARTS_MAX: Final = 12
 _PIECE_BYTES: Final = 256 << 10
-"""Smaller buffers are joined before they are sent, and so much of an answer is taken at a time."""
+"""Small buffers are joined up to this size before they are sent. Responses are read in chunks of this
+size.
+"""
 _LISTED: Final = 1000
 _REMOVED_AT_ONCE: Final = 16
 _CONFLICT_PAUSES_S: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
-"""Between uploads of an object at whose name somebody else writes or removes."""
+"""The backoff delays between attempts to create an object while another client writes or deletes the same
+name.
+"""
 _QUESTION_S: Final = 10.0
 _ENDING_S: Final = 1.0
 
 
 class ObjectStoreBucket:
-    """Args:
-        url: such as ``s3://bucket/folder``.
+    """A Bucket backed by a cloud object store.
+
+    Args:
+        url: The folder's URL, such as ``s3://bucket/folder``.
 
     Raises:
-        ConfigError: the URL, or a setting in the environment, is none that the library understands.
+        ConfigError: The obstore library does not understand the URL or a setting in the environment.
     """
 
     def __init__(self, url: str) -> None:
         self._url = url.rstrip("/")
         self._pace = Pace()
-        self.keeps_versions = False  # Google does not tell
+        self.keeps_versions = False  # Updated after uploads. Google Cloud Storage does not reveal this.
         try:
             self._open(_settings(url))
         except (BaseError, ValueError) as error:
@@ -128,7 +136,8 @@ class ObjectStoreBucket:
         size = sum(map(len, parts))
 
         def send() -> Awaitable[Any]:
-            # The library copies each part of a buffer twice. Those of an iterator it sends as they are.
+            # Pass an iterator: obstore sends its items as they are, but copies each part of a single buffer
+            # twice.
             return obstore.put_async(
                 self._writer,
                 name,
@@ -142,11 +151,11 @@ class ObjectStoreBucket:
             await self._upload(name, size, send)
 
     async def _upload(self, name: str, size: int, send: Callable[[], Awaitable[Any]]) -> None:
-        """Send an object, with a checksum if the store insists.
+        """Upload an object by calling ``send``. If the store requires checksums, enable them and retry.
 
         Raises:
-            ArchiveUnavailable: it takes too long.
-            Exception: what the library raises.
+            ArchiveUnavailable: The upload timed out.
+            Exception: Any error that the obstore library raises.
         """
         settings, began_s, limit_s = self._settings, time.monotonic(), self._pace.limit_s(size)
         try:
@@ -159,10 +168,10 @@ class ObjectStoreBucket:
                 self._pace.was_late()
             text = f"{self._url}/{name}: no answer within {limit_s:.0f} s to {size:,} bytes"
             raise ArchiveUnavailable(text, indeterminate=True) from None
-        except Exception as error:  # of any class: it is looked at, and raised again
+        except Exception as error:  # Catch every class. Anything but a request for a checksum is re-raised.
             if not wants_checksum(error) or _CHECKSUM.keys() <= settings.keys():
                 raise
-            if settings is self._settings:  # else another upload has been told meanwhile
+            if settings is self._settings:  # Otherwise a concurrent upload has already enabled checksums.
                 self._open(settings | _CHECKSUM)
             await self._upload(name, size, send)
             return
@@ -171,7 +180,7 @@ class ObjectStoreBucket:
             self.keeps_versions = True
 
     async def _answers(self) -> bool:
-        """Whether the store answers anything at all."""
+        """Return whether the store responds at all, even if only with an error."""
         try:
             async with asyncio.timeout(_QUESTION_S):
                 await obstore.head_async(self._once, "cuts")
@@ -195,7 +204,8 @@ class ObjectStoreBucket:
             try:
                 await obstore.delete_async(self._store, list(names))
             except FileNotFoundError as error:
-                # S3 takes an absent object for removed. With others it ends the call, and some may be left.
+                # S3 treats deleting a missing object as success. With other stores it aborts the bulk delete
+                # and may leave objects behind, so delete them one by one.
                 if says_no_bucket(error):
                     raise
                 for start in range(0, len(names), _REMOVED_AT_ONCE):
@@ -223,7 +233,7 @@ class ObjectStoreBucket:
                 if says_no_bucket(error):
                     raise explain(self._url, name, error) from error
                 raise FileNotFoundError(f"{self._url}/{name}") from error
-            except Exception as error:  # of any class: whatever has come by now is kept
+            except Exception as error:  # Catch every class, so that a read that made progress is resumed.
                 if status_of(error) == BEHIND_THE_END:
                     break
                 if at == before:
@@ -244,23 +254,29 @@ class ObjectStoreBucket:
 
     @contextmanager
     def _explaining(self, name: str, expected: type[Exception] = RaftlogError) -> Iterator[None]:
-        """Turn what the library raises into errors of :mod:`raftlog.archive.bucket`, but for the expected."""
+        """Translate obstore's exceptions into the errors of :mod:`raftlog.archive.bucket`. Exceptions of type
+        ``expected`` pass through unchanged.
+        """
         try:
             yield
         except (RaftlogError, expected):
             raise
-        except Exception as error:  # not all are BaseErrors: a panic of the library is none
+        except Exception as error:  # BaseError is not enough: a panic in obstore does not derive from it.
             raise explain(self._url, name, error) from error
 
 
 def _settings(url: str) -> dict[str, Any]:
-    """With TLS, a signature need not cover what is uploaded: its SHA-256 takes as long as the rest."""
+    """Return the obstore settings for a URL. Over TLS, S3 payloads are left unsigned, because computing their
+    SHA-256 takes as long as the rest of the upload.
+    """
     is_signed = "AWS_UNSIGNED_PAYLOAD" in os.environ or os.environ.get("AWS_ALLOW_HTTP", "false") != "false"
     return {} if is_signed or not url.startswith("s3:") else {"unsigned_payload": True}
 
 
 def _part(at: int, end: int | None, e_tag: str | None) -> Any:
-    """Options of a request for the bytes from ``at`` to ``end`` of an object, if it is still the same."""
+    """Return the request options for reading bytes ``at`` to ``end`` of an object, provided that its ETag has
+    not changed.
+    """
     options: dict[str, Any] = {"if_match": e_tag} if e_tag else {}
     if end is not None:
         options["range"] = at, end
@@ -270,7 +286,7 @@ def _part(at: int, end: int | None, e_tag: str | None) -> Any:
 
 
 def _joined(parts: Sequence[Buffer]) -> Iterator[Buffer]:
-    """The same bytes in pieces that are large enough for the library's cost of each not to matter."""
+    """Yield the same bytes with small buffers joined, so that obstore's overhead per buffer is negligible."""
     small: list[Buffer] = []
     size = 0
     for part in parts:
@@ -283,15 +299,20 @@ def _joined(parts: Sequence[Buffer]) -> Iterator[Buffer]:
 
 
 def _owned(data: Buffer) -> Buffer:
-    """The library reads the bytes in other threads, so they must not change."""
+    """Return ``data`` if it is immutable, and a copy otherwise, because obstore reads it from other
+    threads.
+    """
     is_final = isinstance(data, bytes) or (isinstance(data, memoryview) and data.readonly)
     return data if is_final else bytes(data)
 
 
 @atexit.register
 def _let_threads_return() -> None:
-    """Wait until the library's threads have left Python. Before Python 3.14 the process aborts if one is
-    still there, handing over the result of the last request, when the interpreter ends."""
+    """Wait until obstore's threads have stopped running Python code.
+
+    Before Python 3.14, the process aborts if the interpreter exits while such a thread is still delivering
+    the result of the last request.
+    """
     ours, deadline = {thread.ident for thread in threading.enumerate()}, time.monotonic() + _ENDING_S
     while sys._current_frames().keys() - ours and time.monotonic() < deadline:
         time.sleep(0.001)

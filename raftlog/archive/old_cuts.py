@@ -1,18 +1,19 @@
-"""Which cuts are kept, and what they name. All other cuts and tails are removed.
+"""Decides which cuts (cluster snapshots) to keep, and removes old cuts and unreferenced log segments (tails).
 
-A cut goes an hour after the next one was created, so whoever began to read it has an hour to finish. That
-hour passes on the monotonic clock of the leader that has made it; only for cuts from before its time the
-store's clock counts.
+A cut is removed one hour after its successor was created, so a reader that has started on it has an hour to
+finish. The hour is measured on the monotonic clock of the leader that created the successor. The store's
+clock is used only for cuts that the current leader did not create.
 
-What a kept cut names never goes, and that is decided by names alone, whatever any clock says. So the leader
-reads each kept cut once. A tail that no cut names is left from a try that has failed, or it belongs to the
-cut that is being made. It is the former if a cut was created since whose making began after the tail was
-seen: of all who make the next cut at the same time, one can create it, and what the others have written is in
-vain.
+A tail that a retained cut references is never removed. This is decided by names alone, regardless of any
+clock, so the leader reads each retained cut once. An unreferenced tail is either left over from a failed
+attempt, or belongs to the cut that is being prepared. It is a leftover if a cut has since been created whose
+preparation started after the tail was seen. Of all concurrent attempts at the next cut only one can succeed,
+so whatever the others wrote is garbage.
 
-The cuts with which clusters took the archive stay for ever, for their numbers. So a cluster that was taken
-over, and wakes up after a year, finds the number of its next cut taken. Once they are old, they name no
-tails."""
+Takeover cuts are kept forever, to reserve their numbers. A cluster that was taken over and wakes up a year
+later therefore still finds its next cut number in use. Old takeover cuts are rewritten so that they reference
+no tails.
+"""
 
 from __future__ import annotations
 
@@ -34,27 +35,31 @@ _READS_AT_ONCE: Final = 32
 
 @dataclass(frozen=True, slots=True)
 class _Known:
-    """What to know of a cut. Nobody can read a damaged one, so it names nothing. But it stays, because it may
-    be a takeover."""
+    """What the leader remembers about a cut (cluster snapshot).
+
+    The defaults describe a damaged cut. It cannot be read, so it references nothing, but it is kept because
+    it may be a takeover.
+    """
 
     cluster_id: str = ""
     stays: bool = True
     takeover: Cut | None = None
-    """The cut, if it is a takeover that names tails."""
+    """The full cut, if it is a takeover that still references log segments (tails)."""
     created_s: float | None = None
-    """When this leader created it, by the loop's clock; None: it was somebody else."""
+    """When this leader created the cut, by the event loop's clock, or None if another leader created it."""
 
 
 class KeptCuts:
-    """What the leader of the metadata group knows of the cuts in the archive.
+    """Tracks the archive's cuts (cluster snapshots) on the leader of the metadata group, and removes old
+    ones.
 
     Args:
-        bucket: the cluster's folder.
+        bucket: The cluster's folder in the archive.
 
     Attributes:
-        oldest: number of the oldest cut that is kept, apart from takeovers; 0: that is not known yet.
-        taken: number of the cut with which this cluster took the archive from another one, or began to use
-            it; -1: that is not known yet.
+        oldest: The number of the oldest retained cut, not counting takeovers, or 0 if not yet known.
+        taken: The number of the cut with which this cluster took over the archive or first used it, or -1 if
+            not yet known.
     """
 
     def __init__(self, bucket: Bucket) -> None:
@@ -63,15 +68,17 @@ class KeptCuts:
         self._bucket = bucket
         self._cuts: dict[int, _Known] = {}
         self._named: dict[str, int] = {}
-        """Name of a tail -> number of the last cut that names it."""
+        """Maps the name of each log segment (tail) to the number of the last cut that references it."""
         self._unnamed: set[str] = set()
-        """Tails that no cut named when they were last listed."""
+        """The log segments (tails) that no cut referenced at the time of the last listing."""
         self._listed_s = 0.0
         self._garbage: set[str] = set()
-        """Tails that no cut will ever name."""
+        """The log segments (tails) that no cut will ever reference."""
 
     def created(self, cut: Cut, began_s: float) -> None:
-        """This leader has created a cut. Its making began at ``began_s``, by the loop's clock."""
+        """Record that this leader has created a cut (cluster snapshot). ``began_s`` is when it started
+        preparing the cut, by the event loop's clock.
+        """
         self._add(cut, asyncio.get_running_loop().time())
         if began_s > self._listed_s:
             self._garbage |= self._unnamed - self._named.keys()
@@ -86,18 +93,19 @@ class KeptCuts:
             self._named[tail.name] = max(cut.number, self._named.get(tail.name, 0))
 
     async def look(self) -> dict[str, int]:
-        """Find out which cuts are kept, and which tails there are.
+        """List the archive to determine which cuts (cluster snapshots) to keep and which log segments (tails)
+        exist.
 
         Returns:
-            Name of each tail -> its size in bytes.
+            The size in bytes of each segment, by name.
 
         Raises:
-            ArchiveUnavailable, ArchiveRefused.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         listed = await list_cuts(self._bucket)
         there = {cut_number(each.name) for each in listed}
         for number in [each for each in self._cuts if each not in there and each < max(there, default=0)]:
-            del self._cuts[number]  # others have removed it
+            del self._cuts[number]  # Another leader has removed this cut.
         await self._read(sorted(there - self._cuts.keys()))
         self.oldest = self._find_oldest(listed)
         self.taken = self._find_taken()
@@ -107,7 +115,7 @@ class KeptCuts:
         return sizes
 
     async def _read(self, numbers: Sequence[int]) -> None:
-        """Read cuts that this leader has not made."""
+        """Read the cuts (cluster snapshots) with these numbers, which this leader did not create."""
 
         async def read(number: int) -> None:
             try:
@@ -115,14 +123,17 @@ class KeptCuts:
             except DamagedData:
                 self._cuts[number] = _Known()
             except FileNotFoundError:
-                pass  # it has gone meanwhile
+                pass  # The object was removed after it was listed.
 
         for start in range(0, len(numbers), _READS_AT_ONCE):
             await asyncio.gather(*map(read, numbers[start : start + _READS_AT_ONCE]))
 
     def _find_oldest(self, listed: Sequence[Found]) -> int:
-        """The number of the first cut of which the next one is younger than an hour. Their numbers say in
-        which order they were created. So where the store's clock was set back, it had been ahead before."""
+        """Return the number of the first cut (cluster snapshot) whose successor is less than an hour old.
+
+        Cut numbers give the order of creation. If a timestamp is later than that of a following cut, the
+        store's clock must have been ahead, so the timestamp is lowered to match.
+        """
         if not listed:
             return 0
         now_s = asyncio.get_running_loop().time()
@@ -142,7 +153,11 @@ class KeptCuts:
         return cut_number(listed[-1].name)
 
     def _find_taken(self) -> int:
-        """Whoever takes the archive says so in a cut that stays. Starts after a clean stop do the same."""
+        """Return the number of the cut (cluster snapshot) with which the current owner took over the archive,
+        or 0 if it has owned the archive from the start.
+
+        Every takeover is recorded in a cut that is kept forever, and so is every start after a clean stop.
+        """
         taken, before = 0, ""
         for number, known in sorted(self._cuts.items()):
             if known.cluster_id not in ("", before):
@@ -151,10 +166,11 @@ class KeptCuts:
         return taken
 
     async def remove_old(self) -> None:
-        """Remove what was not needed when this last looked. Old cuts go before the tails that they name.
+        """Remove the objects that the last :meth:`look` found to be unneeded. Old cuts (cluster snapshots)
+        are removed before the log segments (tails) that they reference.
 
         Raises:
-            ArchiveUnavailable, ArchiveRefused.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         for number, known in list(self._cuts.items()):
             if number < self.oldest and known.takeover is not None:

@@ -1,4 +1,4 @@
-"""Finds the right :class:`~raftlog.archive.bucket.Bucket` for a URL."""
+"""Picks the :class:`~raftlog.archive.bucket.Bucket` implementation for a URL."""
 
 from __future__ import annotations
 
@@ -12,27 +12,29 @@ from raftlog.errors import ConfigError
 from raftlog.telemetry.visible import has_password, shown_address
 
 NO_ARCHIVE: Final = "none"
-"""In place of a URL: the cluster has no archive."""
+"""Used in place of a URL to say that the cluster has no archive."""
 _STORES: Final = ("s3", "gs", "az")
 _EXAMPLES: Final = "s3://bucket/folder, gs://bucket/folder, az://container/folder or file:///shared/folder"
 
 
 def open_bucket(url: str, argument: str = "archive", private: bool = True, exists: bool = False) -> Bucket:
-    """Return the folder at ``url``. Nothing is asked of the store yet. A URL that may have a secret is
-    refused, so that of a bucket can be shown.
+    """Return a Bucket for the folder at ``url``, without contacting the store.
+
+    A URL that may contain a secret is rejected, so a bucket's URL is always safe to display.
 
     Args:
-        argument: what the caller has named ``url``, for messages.
-        private: on a file system, only the owner may read what is written.
-        exists: on a file system, the folder was made before, and is not made again.
+        argument: The name under which the user passed ``url``, for use in error messages.
+        private: If True, only the owner may read the files. Applies only to ``file://`` URLs.
+        exists: If True, the folder was created earlier and is not recreated. Applies only to ``file://``
+            URLs.
 
     Raises:
-        ConfigError: it is no URL of an archive, or a package is missing.
+        ConfigError: The URL is not a valid archive URL, or a required package is not installed.
     """
     given = f"{argument}={shown_address(url)!r}"
     try:
         parts = urlsplit(url)
-    except ValueError:  # which quotes a part of it
+    except ValueError:  # Do not chain this error: it quotes part of the URL, which may be secret.
         raise ConfigError(f"{given} is no URL: it should be like {_EXAMPLES}") from None
     if parts.query or parts.fragment or "@" in parts.netloc or has_password(url):
         raise ConfigError(

@@ -1,17 +1,18 @@
-"""Who may go on from an archive: what to do with its newest cut when a cluster starts and stops.
+"""Decides which cluster owns an archive, based on its newest cut (cluster snapshot), when a cluster starts or
+stops.
 
-==================== ====================== ==============================================================
-on the disks         the newest cut         what a start does
-==================== ====================== ==============================================================
-data                 none, or this cluster's goes on with the disks, which have more
-data                 another cluster's      refuses with ArchiveTaken: topics went on elsewhere
-nothing              none                   founds a cluster
-nothing              a clean stop           goes on from it
-nothing              any other              waits whether further ones come; if none do, goes on from it
-==================== ====================== ==============================================================
+============ ======================= ================================================================
+the disks    the newest cut          what a start does
+============ ======================= ================================================================
+have data    none, or this cluster's continues from the disks, which are more recent
+have data    another cluster's       raises ArchiveTaken, because the topics were continued elsewhere
+are empty    none                    bootstraps a new cluster
+are empty    a clean stop            restores from that cut
+are empty    any other               waits for further cuts, and restores if none appear
+============ ======================= ================================================================
 
-Whoever goes on creates the next cut. Of two who try, one can, and a cluster that lives after all cannot
-create its next one: so it notices that it was taken over.
+A cluster claims the archive by creating the next cut. If two clusters try, only one succeeds. If the previous
+cluster is still alive, it fails to create its own next cut, and so learns that it has been taken over.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from raftlog.archive.trial import FOLDER
 from raftlog.errors import ArchiveInUse, ArchiveTaken, ArchiveUnavailable, DamagedData, DataNotNew
 
 MARGIN_S: Final = 20
-"""A cluster counts as gone when its next cut is so late."""
+"""A cluster is considered dead when its next cut (cluster snapshot) is this many seconds overdue."""
 _LOOK_AGAIN_S: Final = 5.0
 _SAVES_MAX: Final = 5
 
@@ -54,20 +55,22 @@ async def find_cut(
     take_over: bool,
     waits: Callable[[], None] = lambda: None,
 ) -> Cut | None:
-    """The cut from which a cluster goes on that is about to start; None: it begins with its disks. To find
-    out that no other cluster makes cuts any more may take a minute or two.
+    """Return the cut (cluster snapshot) that a starting cluster should restore from, or None if it should
+    start from its own disks.
+
+    Confirming that the previous cluster has stopped creating cuts may take a minute or two.
 
     Args:
-        bucket: the cluster's folder.
-        cluster_id: of the cluster on the disks, or of the new one.
-        has_data: there is data on the disks.
-        take_over: the user says that no other cluster uses the archive any more.
-        waits: called when it begins to wait for further cuts.
+        bucket: The cluster's folder in the archive.
+        cluster_id: The id of the cluster on the disks, or of the new cluster if they are empty.
+        has_data: True if the disks contain data.
+        take_over: The user confirms that no other cluster uses the archive any more.
+        waits: Called when this function starts waiting for further cuts.
 
     Raises:
-        ArchiveTaken: another cluster has gone on from there, and not the one on these disks.
-        ArchiveInUse: another cluster uses it.
-        ArchiveUnavailable, ArchiveRefused, DamagedData.
+        ArchiveTaken: The disks have data, but the archive now belongs to another cluster.
+        ArchiveInUse: Another cluster is using the archive.
+        ArchiveUnavailable, ArchiveRefused, DamagedData: The archive could not be read.
     """
     cut = await newest_readable_cut(bucket, cluster_id)
     if cut is None or (has_data and (take_over or cut.cluster_id == cluster_id)):
@@ -100,17 +103,17 @@ async def find_cut(
 
 
 def taken(bucket: Bucket, cluster_id: str, more: str = "") -> ArchiveTaken:
-    """The error that says which cluster has gone on from an archive."""
+    """Return the error which reports that cluster ``cluster_id`` has taken over the archive."""
     return ArchiveTaken(
         f"cluster {cluster_id} has gone on from the archive {bucket.url}{more}", cluster_id=cluster_id
     )
 
 
 async def _wait_for_end(bucket: Bucket, cut: Cut) -> Cut:
-    """Wait until the next cut is late, and return the newest one.
+    """Wait until the previous cluster's next cut (snapshot) is overdue, and return its newest cut.
 
     Raises:
-        ArchiveInUse: cuts follow, or nobody knows when they would.
+        ArchiveInUse: New cuts keep appearing, or the newest one does not say when the next is due.
     """
     in_use = ArchiveInUse(
         f"cluster {cut.cluster_id} uses the archive {bucket.url} ({cut.time}), and was not shut down",
@@ -128,13 +131,14 @@ async def _wait_for_end(bucket: Bucket, cut: Cut) -> Cut:
         if newest.kind == CLEAN_STOP:
             return newest
         late_ones += newest.number != cut.number
-        if late_ones > 1 or newest.cluster_id != cut.cluster_id:  # one may have been under way
+        # Tolerate one new cut: it may have been in flight when the cluster died.
+        if late_ones > 1 or newest.cluster_id != cut.cluster_id:
             raise in_use
         cut = newest
 
 
 async def _age_s(bucket: Bucket, cut: Cut) -> float:
-    """How long ago the cut was created, by the store's clock."""
+    """Return how many seconds ago the cut (cluster snapshot) was created, by the store's clock."""
     name = f"{FOLDER}/{token_hex(8)}"
     await bucket.put(name, b"what time is it?")
     now_ms = max([each.modified_ms async for part in bucket.list(FOLDER) for each in part], default=0)
@@ -148,8 +152,8 @@ async def check_new(bucket: Bucket, cluster_id: str) -> None:
     """Check that no other cluster has used the archive.
 
     Raises:
-        DataNotNew: one has.
-        ArchiveUnavailable, ArchiveRefused, DamagedData.
+        DataNotNew: Another cluster has used it.
+        ArchiveUnavailable, ArchiveRefused, DamagedData: The archive could not be read.
     """
     cut = await newest_readable_cut(bucket, cluster_id)
     if cut is not None and cut.cluster_id != cluster_id:
@@ -160,11 +164,11 @@ async def check_new(bucket: Bucket, cluster_id: str) -> None:
 
 
 async def check_owner(bucket: Bucket, cluster_id: str) -> None:
-    """Check that no other cluster has gone on from the archive.
+    """Check that no other cluster has taken over the archive.
 
     Raises:
-        ArchiveTaken: one has.
-        ArchiveUnavailable, ArchiveRefused, DamagedData.
+        ArchiveTaken: Another cluster has taken it over.
+        ArchiveUnavailable, ArchiveRefused, DamagedData: The archive could not be read.
     """
     cut = await newest_readable_cut(bucket, cluster_id)
     if cut is not None and cut.cluster_id != cluster_id:
@@ -174,19 +178,20 @@ async def check_owner(bucket: Bucket, cluster_id: str) -> None:
 async def take(
     bucket: Bucket, cluster_id: str, begun_from: Cut | None, now_ms: int, *, take_over: bool = False
 ) -> Cut | None:
-    """Say that this cluster runs, if the newest cut does not say so.
+    """Claim the archive by creating a takeover cut (cluster snapshot), unless the newest cut already shows
+    this cluster as running.
 
     Args:
-        begun_from: what :func:`find_cut` has returned, or what is to be in its place.
-        now_ms: wall clock.
-        take_over: also if another cluster has the archive, or still makes cuts.
+        begun_from: The cut that :func:`find_cut` returned, or a replacement for it.
+        now_ms: The current wall-clock time.
+        take_over: Claim the archive even if another cluster owns it or is still creating cuts.
 
     Returns:
-        The cut that says so, from which the cluster has to begin: if another one was made meanwhile, it has
-        the tails of that one. None without ``begun_from``.
+        The takeover cut, from which the cluster must restore. If the previous cluster created another cut in
+        the meantime, the takeover has the data of that cut. The result is None if ``begun_from`` is None.
 
     Raises:
-        ArchiveInUse: another cluster was faster.
+        ArchiveInUse: Another cluster claimed the archive first.
     """
     if begun_from is None and not take_over:
         await check_owner(bucket, cluster_id)
@@ -200,12 +205,15 @@ async def take(
             take_over and found.kind == RUNNING and newest and found.cluster_id == newest.cluster_id
         ):
             raise ArchiveInUse(f"cluster {found.cluster_id} uses the archive {bucket.url}")
-        newest = found or cut  # if there is another one, the cluster that is taken over lives
+        # If a cut was found, the previous cluster is still alive, so try the next number.
+        newest = found or cut
     return None if begun_from is None else newest
 
 
 def takeover(before: Cut, cluster_id: str, now_ms: int) -> Cut:
-    """The cut that follows another one, and says that this cluster begins with what that one has."""
+    """Return the takeover cut that follows ``before``. It records that ``cluster_id`` starts from the same
+    data.
+    """
     return msgspec.structs.replace(
         before,
         number=before.number + 1,
@@ -220,11 +228,11 @@ def takeover(before: Cut, cluster_id: str, now_ms: int) -> Cut:
 
 
 async def leave(bucket: Bucket, cluster_id: str, moved_to: str, now_ms: int) -> None:
-    """Say where the cluster has its archive from now on, so that nobody goes on from this one by mistake. If
-    it is not this cluster's, nothing is said.
+    """Record the cluster's new archive location in the old archive, so that no cluster is restored from the
+    old one by mistake. Does nothing if the old archive does not belong to this cluster.
 
     Raises:
-        ArchiveUnavailable, ArchiveRefused.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     for _ in range(_SAVES_MAX):
         newest = await newest_readable_cut(bucket, cluster_id)
@@ -234,33 +242,34 @@ async def leave(bucket: Bucket, cluster_id: str, moved_to: str, now_ms: int) -> 
             takeover(newest, cluster_id, now_ms), moved_to=moved_to, follows_stop=False, ends=None
         )
         if await try_to_create(bucket, last) is None:
-            return  # else one that was under way has come first
+            return  # Otherwise an in-flight cut took this number first, so retry.
     raise ArchiveUnavailable(f"{bucket.url}: other cuts are made all the time")
 
 
 async def count_beginnings(bucket: Bucket, cut: Cut, cluster_id: str) -> int:
-    """How many clusters have begun with what this cut has, the one of this id included. Each of the others is
-    lost, with all that it has acknowledged.
+    """Return how many clusters have been restored from the data in this cut (cluster snapshot), including
+    ``cluster_id``. Each of the others has been lost, along with everything that it acknowledged.
 
     Raises:
-        ArchiveUnavailable, ArchiveRefused.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     begun = {cluster_id}
     while cut.kind == TAKEOVER:
         begun.add(cut.cluster_id)
         try:
             cut = await read_cut(bucket, cut_name(cut.number - 1))
-        except (FileNotFoundError, DamagedData):  # takeovers stay, and ``gaps`` counts damaged cuts
+        # Stopping is safe: takeover cuts are never removed, and ``gaps`` already accounts for damaged cuts.
+        except (FileNotFoundError, DamagedData):
             break
     return len(begun)
 
 
 async def save(bucket: Bucket, cluster_id: str, level: int, tails: Sequence[Tail], now_ms: int) -> None:
-    """Create the cut of a clean stop.
+    """Create the final cut (cluster snapshot) of a clean stop.
 
     Raises:
-        ArchiveTaken: another cluster has gone on from this archive meanwhile.
-        ArchiveUnavailable: it may be there all the same.
+        ArchiveTaken: Another cluster has taken over the archive in the meantime.
+        ArchiveUnavailable: The request failed, but the cut may have been created anyway.
     """
     for _ in range(_SAVES_MAX):
         newest = await newest_readable_cut(bucket, cluster_id)
@@ -269,15 +278,16 @@ async def save(bucket: Bucket, cluster_id: str, level: int, tails: Sequence[Tail
         number = 1 if newest is None else newest.number + 1
         cut = Cut(number, token_bytes(16), cluster_id, level, CLEAN_STOP, now_ms, tuple(tails))
         if await try_to_create(bucket, cut) is None:
-            return  # else one that was under way has come first
+            return  # Otherwise an in-flight cut took this number first, so retry.
     raise ArchiveUnavailable(f"{bucket.url}: other cuts are made all the time")
 
 
 async def try_to_create(bucket: Bucket, cut: Cut) -> Cut | None:
-    """Create a cut. If its outcome is not known, it is read back.
+    """Try to create a cut (cluster snapshot). If its number is in use, read the existing cut, which may be
+    this same one from an earlier attempt.
 
     Returns:
-        The cut that has this number already; None: it is this one.
+        None on success, or the other cut that already has this number.
     """
     try:
         await create_cut(bucket, cut)

@@ -1,8 +1,8 @@
-"""How long an upload may take.
+"""Estimates how long an upload may take.
 
-The library says nothing of an upload before its end. The kernel ends a connection on which nothing arrives.
-What remains is a store that has got everything and never answers: that is told by time, and by how fast the
-uploads before have flowed.
+The obstore library reports no progress until an upload has finished. The kernel closes a connection on which
+nothing gets through. The remaining failure is a store that has received everything but never responds. It is
+detected with a timeout, which is based on the bandwidth of earlier uploads.
 """
 
 from __future__ import annotations
@@ -11,20 +11,22 @@ from typing import Final
 
 ANSWER_S: Final = 30.0
 _BYTES_PER_S: Final = 100_000
-"""An upload counts on so much before anything is known of the line."""
+"""The bandwidth that timeouts assume before any upload has been measured."""
 _MARGIN: Final = 4
-"""Others may begin meanwhile, and share the line."""
+"""The safety factor for timeouts. Other uploads may start in the meantime and share the bandwidth."""
 _MEASURED_BYTES: Final = 1 << 20
-"""What takes an upload of fewer bytes says more of the way than of its width."""
+"""Smaller uploads measure latency rather than bandwidth, so they do not update the estimate."""
 _AHEAD_S: Final = 10.0
-"""So long takes what is under way at once. If a connection breaks, that much is sent again."""
+"""The parts in flight should take about this many seconds to send. If a connection breaks, that much data has
+to be sent again.
+"""
 
 
 class Pace:
-    """What is known of a line.
+    """Estimates upload bandwidth, to choose timeouts and the number of parallel parts.
 
     Args:
-        answer_s: for the answer to the last byte.
+        answer_s: How many seconds to allow for the response after the last byte has been sent.
     """
 
     def __init__(self, answer_s: float = ANSWER_S) -> None:
@@ -33,20 +35,21 @@ class Pace:
         self._last = _BYTES_PER_S * 1000.0
 
     def limit_s(self, size: int) -> float:
-        """Seconds after which an upload of ``size`` bytes does not arrive any more."""
+        """Return the timeout in seconds for an upload of ``size`` bytes."""
         return self._answer_s + size / self._least
 
     def parts(self, part_bytes: int, most: int) -> int:
-        """How many parts of an upload to send at once."""
+        """Return how many parts of an upload to send in parallel."""
         return min(max(int(self._last * _AHEAD_S / part_bytes), 1), most)
 
     def arrived(self, size: int, seconds: float) -> None:
-        """Note that an upload has arrived."""
+        """Update the estimate after a successful upload."""
         if size >= _MEASURED_BYTES:
             self._last = size / max(seconds, 1e-3)
             self._least = min(self._last / _MARGIN, _BYTES_PER_S)
 
     def was_late(self) -> None:
-        """Note that an upload was given up though the line works. The next one gets more time, so there is
-        one that arrives."""
+        """Record that an upload timed out although the store is reachable. Each call lengthens the timeout,
+        so that an upload eventually succeeds.
+        """
         self._last, self._least = 0.0, self._least / _MARGIN

@@ -1,7 +1,9 @@
-"""What is left of a group's log when tails are damaged or gone.
+"""Recovers what is left of a Raft group's log when archived log segments (tails) are damaged or missing.
 
-The cuts before a damaged one may have the same entries in other tails, or an older snapshot. And the
-metadata, without which nobody knows what the rest is, are in the archive once more: in the *spare*."""
+Earlier cuts (cluster snapshots) may have the same entries in other segments, or an older snapshot of the
+group. The cluster metadata is needed to interpret everything else, so the archive keeps a second copy of it,
+the *spare*.
+"""
 
 from __future__ import annotations
 
@@ -28,27 +30,27 @@ _PREV_CRC_AT: Final = 8
 
 
 class Spare(msgspec.Struct, frozen=True, array_like=True):
-    """The metadata once more."""
+    """A second copy of the cluster metadata, used if the archived metadata log is damaged."""
 
     cut: int
-    """Number of the first cut that has them."""
+    """The number of the first cut (cluster snapshot) that contains this version of the metadata."""
     snapshot: LogSnapshot
 
 
 async def write_spare(bucket: Bucket, spare: Spare) -> None:
-    """Write it in place of the one before.
+    """Write the spare copy of the metadata, replacing the previous one.
 
     Raises:
-        ArchiveUnavailable, ArchiveRefused.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     await bucket.put(SPARE, encode_checked(_SPARE_MAGIC, _VERSION, msgspec.msgpack.encode(spare)))
 
 
 async def read_spare(bucket: Bucket) -> Spare | None:
-    """None: there is none, or it is damaged.
+    """Return the spare copy of the metadata, or None if it is missing or damaged.
 
     Raises:
-        ArchiveUnavailable, ArchiveRefused.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     try:
         return decode_checked_as(Spare, _SPARE_MAGIC, _VERSION, await bucket.read(SPARE), SPARE)
@@ -57,8 +59,9 @@ async def read_spare(bucket: Bucket) -> Spare | None:
 
 
 def ancestors(cut: Cut, cuts: Mapping[int, Cut | None]) -> list[Cut]:
-    """The cut and the ones that led to it, the newest first. Where a cluster began with anything but the cut
-    before its takeover, they end."""
+    """Return the cut (cluster snapshot) and its predecessors, newest first. The list ends at a takeover that
+    did not start from the cut directly before it.
+    """
     found = [cut]
     for number, each in reversed(list(cuts.items())):
         if each is None or number >= cut.number:
@@ -70,10 +73,10 @@ def ancestors(cut: Cut, cuts: Mapping[int, Cut | None]) -> list[Cut]:
 
 
 class Remains:
-    """All pieces that some cuts name.
+    """Salvages Raft logs from all log pieces that a series of cuts (cluster snapshots) references.
 
     Args:
-        pieces: of each group, the newest first.
+        pieces: The pieces of each Raft group, newest first.
     """
 
     def __init__(self, bucket: Bucket, pieces: Mapping[Group, list[tuple[Tail, Piece]]]) -> None:
@@ -82,10 +85,11 @@ class Remains:
 
     @classmethod
     async def read(cls, bucket: Bucket, cuts: list[Cut]) -> Remains:
-        """Read which pieces there are, of cuts as :func:`ancestors` returns them.
+        """Read the segment indexes of these cuts (cluster snapshots), given in the order that
+        :func:`ancestors` returns.
 
         Raises:
-            ArchiveUnavailable, ArchiveRefused.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         tails = dict.fromkeys(tail for cut in cuts for tail in reversed(cut.tails))
         pieces: dict[Group, list[tuple[Tail, Piece]]] = defaultdict(list)
@@ -95,11 +99,11 @@ class Remains:
         return cls(bucket, pieces)
 
     async def contents(self, group: Group) -> Contents:
-        """The newest valid snapshot of a group, and all valid entries behind it. Some may be missing between
-        them.
+        """Return the group's newest valid snapshot and all valid entries after it. The entries may have
+        holes.
 
         Raises:
-            ArchiveUnavailable, ArchiveRefused.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         pieces = self._pieces.get(group, [])
         snapshot = await self._newest_snapshot(pieces)
@@ -115,7 +119,7 @@ class Remains:
                             found.setdefault(entry.index, entry)
         entries = []
         for _, entry in sorted(found.items()):
-            if entry.term >= term:  # else a later history of the group has replaced it
+            if entry.term >= term:  # An entry with a lower term was superseded by a later timeline.
                 entries.append(entry)
                 term = entry.term
         return Contents(snapshot, entries)
@@ -135,7 +139,9 @@ def _valid_entries(data: bytes, position: int) -> Iterator[Entry]:
         following = position + max(frame_length(data, position), FRAME_HEADER_BYTES)
         if entry is not None:
             yield entry
-        elif _entry_at(data, following) is None:  # its length may be wrong: the next one repeats its crc
+        # The damaged frame's length may be wrong. Find the next frame by searching for this frame's CRC,
+        # which the next header repeats.
+        elif _entry_at(data, following) is None:
             found = data.find(
                 data[position + _CRC_AT : position + _PREV_CRC_AT], position + FRAME_HEADER_BYTES
             )

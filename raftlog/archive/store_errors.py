@@ -1,7 +1,8 @@
-"""What an object store's answer means for an archive.
+"""Interprets the error responses of object stores.
 
-The library has exceptions for some statuses, and puts the rest into words. A status does not mean the same
-for all stores and requests, so what counts is the code in the answer, where there is one.
+The obstore library has exception classes for some HTTP statuses, and reports the rest only as text. The
+meaning of a status differs between stores and requests, so the error code in the response takes precedence if
+there is one.
 """
 
 from __future__ import annotations
@@ -28,45 +29,51 @@ _REFUSALS: Final = (
     UnauthenticatedError,
     UnknownConfigurationKeyError,
     InvalidPathError,
-    RuntimeError,  # such as that for what a setting has switched off
+    RuntimeError,  # Raised, for example, for a feature that a setting has disabled.
 )
 _NO_BUCKET: Final = ("NoSuchBucket", "The specified bucket does not exist", "ContainerNotFound")
 _NOT_PERMITTED: Final = re.compile(r"AccessDenied|BlobImmutableDueTo\w+|AuthorizationPermissionMismatch")
-"""Codes within an answer whose own status says something else, such as that of a removal of many objects."""
+"""Error codes that mean "permission denied" even if the HTTP status does not, as in the response to a bulk
+delete.
+"""
 _FILED_AWAY: Final = ("InvalidObjectState", "BlobArchived")
-"""The object is in a tier such as Glacier, from which it would have to be restored before it can be read."""
+"""Error codes for an object in a cold tier such as Glacier, from which it must be restored before it can be
+read.
+"""
 _WANTS_CHECKSUM: Final = re.compile(r"\b400\b.*(Content-MD5|x-amz-checksum)", re.DOTALL)
 _STATUS: Final = re.compile(r"status(?: code)?:? (\d{3})\b")
 _ANSWER: Final = re.compile(r"<Code>([^<]*)</Code>\s*<Message>([^<]*)</Message>")
 _ROLE_URLS: Final = ("/latest/api/token", "/latest/meta-data/", "/metadata/identity/", "/computeMetadata/")
-"""Where the library asks for the role of a machine when the environment has no credentials."""
+"""The URL paths at which obstore requests the machine's role when the environment has no credentials."""
 
 
 def status_of(error: BaseException) -> int | None:
-    """HTTP status of the answer; None: there was none."""
+    """Return the HTTP status of the response, or None if there was no response."""
     found = _STATUS.search(_words(error))
     return int(found[1]) if found else None
 
 
 def says_exists(error: BaseException) -> bool:
-    """Whether the answer to a conditional write says for sure that there is such an object. Azure does so
-    with the status with which S3 asks to upload again."""
+    """Return whether the response to a conditional write proves that the object exists.
+
+    Status 409 alone does not: Azure uses it for an existing object, but S3 uses it to ask for a retry.
+    """
     is_certain = status_of(error) != CONFLICT or "BlobAlreadyExists" in _words(error)
     return isinstance(error, AlreadyExistsError) and is_certain
 
 
 def wants_checksum(error: BaseException) -> bool:
-    """Whether S3 takes an upload only with a checksum, because objects of this bucket are locked."""
+    """Return whether S3 rejected an upload for lacking a checksum, which buckets with Object Lock require."""
     return _WANTS_CHECKSUM.search(_words(error)) is not None
 
 
 def says_no_bucket(error: BaseException) -> bool:
-    """Whether not the object is missing, but all of the bucket."""
+    """Return whether the error means that the whole bucket is missing, and not just the object."""
     return any(code in _words(error) for code in _NO_BUCKET)
 
 
 def explain(bucket_url: str, name: str, error: Exception) -> RaftlogError:
-    """What the library has raised, as an error of :mod:`raftlog.archive.bucket`."""
+    """Convert an obstore exception into one of the errors of :mod:`raftlog.archive.bucket`."""
     words, place = _words(error), f"{bucket_url}/{name}"
     if says_no_bucket(error):
         return ArchiveRefused(f"{bucket_url}: there is no such bucket")
@@ -77,7 +84,7 @@ def explain(bucket_url: str, name: str, error: Exception) -> RaftlogError:
         )
     if isinstance(error, _REFUSALS) or _NOT_PERMITTED.search(words):
         return ArchiveRefused(f"{place}: {_reason(error)}")
-    is_certain = status_of(error) == CONFLICT  # nothing was written
+    is_certain = status_of(error) == CONFLICT  # A conflict guarantees that nothing was written.
     return ArchiveUnavailable(f"{place}: {_reason(error)}", indeterminate=not is_certain)
 
 
@@ -86,7 +93,9 @@ def _words(error: BaseException) -> str:
 
 
 def _reason(error: BaseException) -> str:
-    """What the library and the store say, without the rest of the answer and debugging output."""
+    """Return the error text from obstore and the store, without the rest of the response or debugging
+    output.
+    """
     text = _words(error)
     if any(url in text for url in _ROLE_URLS):
         return "there are no credentials: neither in the environment nor as a role of this machine"

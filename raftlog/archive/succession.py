@@ -1,4 +1,6 @@
-"""What a cluster has that was taken over while it lived, and that the next one lacks."""
+"""Identifies the records that exist only in a cluster whose archive was taken over while it was still
+running.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from raftlog.errors import DataNotFound
 
 
 class OnlyHere(msgspec.Struct, frozen=True):
-    """The records of a partition from offset ``start`` up to ``end``."""
+    """A range of offsets [``start``, ``end``) in a partition that the successor cluster does not have."""
 
     topic: str
     partition: int
@@ -21,12 +23,13 @@ class OnlyHere(msgspec.Struct, frozen=True):
 
 
 async def read_beginning(bucket: Bucket, cluster_id: str) -> dict[Group, int]:
-    """Up to which offset of each partition the cluster began that followed this one. Takeovers stay in the
-    archive, so that can be read at any time.
+    """Return, for each partition, the end offset with which the successor of cluster ``cluster_id`` started.
+
+    Takeover records are never removed from the archive, so this works at any time.
 
     Raises:
-        DataNotFound: it does not say.
-        ArchiveUnavailable, ArchiveRefused.
+        DataNotFound: The archive does not record these offsets.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     cuts = [cut for cut in (await read_cuts(bucket)).values() if cut is not None]
     own = max((cut.number for cut in cuts if cut.cluster_id == cluster_id), default=0)

@@ -1,4 +1,4 @@
-"""The topics that an archive has, for those who read them without the cluster's brokers."""
+"""Describes the topics in an archive, for readers that access it directly and not through brokers."""
 
 from __future__ import annotations
 
@@ -18,17 +18,21 @@ _NAMED_MAX: Final = 20
 
 
 class NewestRecords(NamedTuple):
-    """Log entries that are not in volumes yet."""
+    """Locates a partition's newest records, which are still in archived log segments and not yet in volume
+    files.
+    """
 
     places: tuple[Place, ...]
-    """Where they are, in order."""
+    """The byte ranges that hold the log entries, in order."""
     aborted: tuple[tuple[int, int, int], ...]
-    """(producer id, first offset, offset of the marker): the producer's batches in between do not count."""
+    """(producer id, first offset, offset of the abort marker) of each aborted transaction. Readers skip the
+    producer's batches in that range.
+    """
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ArchivedPartition:
-    """A partition, as the newest cut has it."""
+    """A partition as of the archive's newest cut (cluster snapshot)."""
 
     topic: str
     topic_id: bytes
@@ -38,21 +42,21 @@ class ArchivedPartition:
     end: int
     """The offset after the last record."""
     volumes: tuple[Volume, ...]
-    """They have all records from ``start`` on, up to those in ``newest``."""
+    """The volume files that hold all records from ``start`` up to the records in ``newest``."""
     newest: NewestRecords | None = None
-    """The last records, if the cluster was not shut down."""
+    """The records after the last volume file, or None if there are none, as after a clean shutdown."""
 
     def __repr__(self) -> str:
         return f"{self.topic}[{self.index}]"
 
 
 class ArchivedTopics:
-    """What a cluster's newest cut says of its topics.
+    """Gives access to the topics in a cluster's newest archive cut (cluster snapshot).
 
     Args:
-        pieces: of the cut.
-        metadata: of the cluster.
-        at: when the cut was made, for messages.
+        pieces: The index of the cut's log pieces.
+        metadata: The cluster's metadata as of the cut.
+        at: When the cut was created, formatted for messages.
     """
 
     def __init__(self, bucket: Bucket, pieces: Pieces, metadata: MetadataState, at: str) -> None:
@@ -63,15 +67,15 @@ class ArchivedTopics:
 
     @classmethod
     async def read(cls, bucket: Bucket) -> ArchivedTopics:
-        """Read the newest cut.
+        """Read the newest cut (cluster snapshot) from the archive.
 
         Args:
-            bucket: the cluster's folder.
+            bucket: The cluster's folder in the archive.
 
         Raises:
-            DataNotFound: there is none, or it has nothing yet.
-            IncompatibleVersion: a newer release has written it.
-            DamagedData, ArchiveUnavailable, ArchiveRefused.
+            DataNotFound: There is no cut, or the newest one has no data yet.
+            IncompatibleVersion: The cut was written by a newer release.
+            DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
         """
         cut = await newest_cut(bucket)
         if cut is None:
@@ -93,10 +97,10 @@ class ArchivedTopics:
         return cls(bucket, pieces, metadata, cut.time)
 
     def topic(self, name: str) -> Topic:
-        """A topic by its name.
+        """Return the topic with this name.
 
         Raises:
-            UnknownTopic: there is none; the message says which there are.
+            UnknownTopic: There is no such topic. The error lists the topics that exist.
         """
         found = self._metadata.topics.get(name)
         if found is not None:
@@ -110,21 +114,21 @@ class ArchivedTopics:
         )
 
     def size(self, topic: Topic, index: int) -> int:
-        """How many bytes :meth:`partition` has to read."""
+        """Return how many bytes :meth:`partition` has to read for this partition."""
         return self._pieces.size(topic.topic_id, index)
 
     async def partition(self, topic: Topic, index: int, isolation: str) -> ArchivedPartition:
-        """What there is of a partition.
+        """Read a partition's state, and return its offset range and where its records are stored.
 
         Args:
-            isolation: with "read_committed" it ends where its first open transaction begins. Otherwise it has
-                also aborted records, as long as these are in no volume.
+            isolation: With "read_committed", the partition ends where its first open transaction begins.
+                Otherwise it also includes aborted records that have not yet been moved to a volume file.
 
         Raises:
-            DamagedData, ArchiveUnavailable, ArchiveRefused.
+            DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
         """
         topic_id = topic.topic_id
-        if not self._pieces.has(topic_id, index):  # it was created at that moment
+        if not self._pieces.has(topic_id, index):  # The partition had only just been created.
             return ArchivedPartition(topic.name, topic_id, index, 0, 0, ())
         snapshot, entries = await self._pieces.contents(topic_id, index)
         state = restored_state(PartitionState, snapshot, entries)
@@ -140,10 +144,10 @@ class ArchivedTopics:
 
 
 async def clusters_in(bucket: Bucket) -> list[str]:
-    """The names of the first clusters in an archive.
+    """Return the names of the clusters in an archive, up to ``_NAMED_MAX`` of them.
 
     Raises:
-        ArchiveUnavailable, ArchiveRefused.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     found: list[str] = []
     after = ""
@@ -154,5 +158,5 @@ async def clusters_in(bucket: Bucket) -> list[str]:
         else:
             break
         found.append(name)
-        after = f"{name}0"  # "0" is the character after "/"
+        after = f"{name}0"  # Skip the rest of this folder: "0" is the character after "/".
     return found

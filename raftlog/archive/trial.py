@@ -1,4 +1,6 @@
-"""Finds out whether a store can keep an archive: what it allows, and whether it does what it should."""
+"""Tests whether a store is suitable for an archive: whether it permits each operation, and behaves
+correctly.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from raftlog.errors import ArchiveRefused, RaftlogError
 FOLDER: Final = "trials"
 _BYTES: Final = 1000
 _PARTS_MAX: Final = 10
-"""Of the listing in which the oldest object is looked for."""
+"""The maximum number of listing pages to search for the oldest object."""
 _VERSIONS: Final = (
     "the bucket keeps versions, so what an archive removes stays and is paid for: add a life-cycle rule that "
     "removes noncurrent versions after some days"
@@ -24,23 +26,26 @@ _VERSIONS: Final = (
 
 
 class Step(msgspec.Struct, frozen=True):
-    """One thing that an archive needs of its store."""
+    """The result of testing one operation that an archive needs from its store."""
 
     name: str
     seconds: float
     problem: str
-    """What is wrong; empty: nothing."""
+    """A description of what went wrong, or an empty string if the step succeeded."""
     advice: str = ""
-    """What to do, though nothing is wrong."""
+    """A recommendation for the user, which may be given even if the step succeeded."""
 
 
 class _Wrong(Exception):
-    """The store has answered, but not what it should."""
+    """Raised when the store responds, but behaves incorrectly."""
 
 
 async def try_bucket(bucket: Bucket) -> AsyncIterator[Step]:
-    """Write, read, list and remove one small object, read a byte of an old one, and yield what came of each
-    step. If the first one fails, there are no others."""
+    """Test the store, and yield the result of each step.
+
+    The test writes, reads, lists and removes one small object, and reads one byte of an old object. If the
+    first step fails, the others are skipped.
+    """
     name, data = f"{FOLDER}/{token_hex(8)}", token_bytes(_BYTES)
 
     async def create() -> None:
@@ -75,7 +80,7 @@ async def try_bucket(bucket: Bucket) -> AsyncIterator[Step]:
     async def read_old() -> None:
         found = [each async for each in _first_objects(bucket) if each.name != name]
         if found:
-            with contextlib.suppress(FileNotFoundError):  # it was removed meanwhile
+            with contextlib.suppress(FileNotFoundError):  # The object was removed after it was listed.
                 await bucket.read(min(found, key=lambda each: each.modified_ms).name, 0, 1)
 
     async def remove() -> None:

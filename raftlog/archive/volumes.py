@@ -1,11 +1,12 @@
-"""The volumes of an archive: their names, and how to read them without a broker.
+"""Names the volumes (immutable files of older records) in an archive, and reads them without a broker.
 
 ::
 
     volumes/<topic id>/<partition>/<base offset>-<sha256>.vol
 
-An object is what a volume's file is on a broker's disk (:mod:`raftlog.storage.volumes.volume_file`). One
-request gets its index, and each further one as many granules as are wanted.
+Each object is identical to the volume's file on a broker's disk (:mod:`raftlog.storage.volumes.volume_file`).
+One request fetches the index. Each further request fetches any number of consecutive *granules*, the blocks
+of frames to which the index points.
 """
 
 from __future__ import annotations
@@ -30,40 +31,48 @@ VOLUMES: Final = "volumes"
 _NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{64})\.vol")
 _CHECKED_BYTES: Final = 4 << 20
 _SMALL_BYTES: Final = 1 << 20
-"""A volume of this size is read at once."""
+"""A volume file up to this size is read with a single request."""
 _BYTES_PER_INDEX_BYTE: Final = 1024
-"""An item of the index has 32 bytes, and its granule 32 KiB or more. Where that is not so, reading an index
-takes one more request."""
+"""Used to estimate the size of a volume file's index. Each index item takes 32 bytes and normally covers at
+least 32 KiB of data. If the index is larger, reading it takes one more request.
+"""
 _SEARCH_BYTES: Final = 1 << 20
 _FIRST_BYTES: Final = 8 << 20
-"""So much comes with the index, for whoever says where to begin: enough to be busy until the next request is
-answered."""
+"""The maximum amount of record data to prefetch together with the index. It keeps the reader busy until the
+next request completes.
+"""
 _MARGIN_BYTES: Final = 1 << 20
-"""So much before the place where the records should be. Batches are rarely larger."""
+"""The margin to read around the estimated position of the wanted records. Batches are rarely larger than
+this.
+"""
 
 
 def volumes_folder(topic_id: bytes, partition: int) -> str:
-    """Where the archive keeps the volumes of a partition."""
+    """Return the archive folder that holds a partition's volume files."""
     return f"{VOLUMES}/{topic_id.hex()}/{partition:08x}"
 
 
 def volume_name(topic_id: bytes, partition: int, volume: Volume) -> str:
-    """Name of a volume. It contains the SHA-256 of the content, so writing it twice is harmless."""
+    """Return the object name of a volume file. The name contains the content's SHA-256, so writing the object
+    twice is harmless.
+    """
     folder = volumes_folder(topic_id, partition)
     return f"{folder}/{volume.base_offset:016x}-{volume.sha256.hex()}.vol"
 
 
 def parse_volume_name(name: str) -> tuple[int, bytes] | None:
-    """(base offset, SHA-256) in the name of a volume; None: it is another object."""
+    """Return (base offset, SHA-256) from the object name of a volume file, or None if the name is not a
+    volume's.
+    """
     found = _NAME.fullmatch(name.rpartition("/")[2])
     return None if found is None else (int(found[1], 16), bytes.fromhex(found[2]))
 
 
 async def has_content(bucket: Bucket, topic_id: bytes, partition: int, volume: Volume) -> bool:
-    """Read a whole volume, and say whether it is there and undamaged.
+    """Read a whole volume file from the archive, and return whether it exists and is intact.
 
     Raises:
-        ArchiveUnavailable, ArchiveRefused.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     name, digest = volume_name(topic_id, partition, volume), sha256()
     try:
@@ -79,21 +88,21 @@ Aborted: TypeAlias = tuple[int, int, int]
 
 
 class Part(NamedTuple):
-    """Granules of a volume that follow one another."""
+    """A range of consecutive granules (indexed blocks) of a volume file, which is read with one request."""
 
     slot: int
-    """The first one's place in the index."""
+    """The position of the first granule (indexed block) in the volume's index."""
     position: int
     size: int
     end_offset: int
-    """Record offset after the last one that they cover."""
+    """The record offset after the last record in this range."""
 
 
 class _Object:
-    """An object of which some parts were read.
+    """An archive object of which some byte ranges have been prefetched.
 
     Args:
-        known: (position, bytes) of each.
+        known: (position, bytes) of each prefetched range.
     """
 
     def __init__(self, bucket: Bucket, name: str, known: Sequence[tuple[int, Buffer]]) -> None:
@@ -103,14 +112,16 @@ class _Object:
         self._known = known
 
     def known_end(self, position: int) -> int:
-        """Up to where the bytes from ``position`` on are known."""
+        """Return the end of the prefetched range that contains ``position``, or ``position`` itself if none
+        does.
+        """
         for start, data in self._known:
             if start <= position < start + len(data):
                 return start + len(data)
         return position
 
     async def read(self, position: int, size: int) -> Buffer:
-        """Read a part of it."""
+        """Read a byte range, from prefetched data if possible."""
         for start, data in self._known:
             if start <= position and position + size <= start + len(data):
                 return memoryview(data)[position - start : position - start + size]
@@ -118,10 +129,10 @@ class _Object:
 
 
 class ArchivedVolume:
-    """A volume whose index was read.
+    """A volume file in the archive whose index has been loaded.
 
     Args:
-        volume: as the state of its partition names it.
+        volume: The volume's description, from the partition's state.
     """
 
     def __init__(self, content: _Object, volume: Volume, index: VolumeIndex) -> None:
@@ -138,16 +149,16 @@ class ArchivedVolume:
         volume: Volume,
         wanted: tuple[int, int] | None = None,
     ) -> ArchivedVolume:
-        """Read the index.
+        """Open a volume file in the archive by reading its index.
 
         Args:
-            wanted: the record offsets that will be read first, and the one after them. The bytes that
-                probably have them come at the same time.
+            wanted: The range of record offsets [start, end) that the caller will read first. The bytes that
+                probably contain them are fetched together with the index.
 
         Raises:
-            FileNotFoundError: the archive does not have the volume, or not any more.
-            DamagedData: it is damaged.
-            ArchiveUnavailable, ArchiveRefused.
+            FileNotFoundError: The archive does not have the volume, or no longer has it.
+            DamagedData: The volume is damaged.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         name, length = volume_name(topic_id, partition, volume), volume.length
         size = length if length <= _SMALL_BYTES else length // _BYTES_PER_INDEX_BYTE + 2 * TRAILER_BYTES
@@ -159,7 +170,9 @@ class ArchivedVolume:
         return cls(content, volume, await read_index(content.read, content.path, length, volume.crc))
 
     def parts(self, start: int, end: int, bytes_max: int) -> Iterator[Part]:
-        """The granules with the records of offsets [start, end), in parts of about ``bytes_max`` bytes."""
+        """Yield the byte ranges that hold the records at offsets [start, end), each of about ``bytes_max``
+        bytes.
+        """
         index = self._index
         slot = index.slot_of_offset(max(start, self._volume.base_offset))
         stop = max(bisect_left(index.offsets, end), slot + 1)
@@ -167,22 +180,24 @@ class ArchivedVolume:
             position = index.positions[slot]
             after = min(index.slot_after(slot, position + bytes_max), stop)
             known = bisect_right(index.positions, self._object.known_end(position)) - 1
-            after = known if slot < known < after else after  # what is there needs no request
+            # End the range with the prefetched data, so that it needs no request.
+            after = known if slot < known < after else after
             is_last = after == len(index.positions)
             size = (index.end if is_last else index.positions[after]) - position
             yield Part(slot, position, size, self._volume.end_offset if is_last else index.offsets[after])
             slot = after
 
     async def read(self, part: Part) -> Buffer:
-        """The frames of a part. Raises as :meth:`open`."""
+        """Read and verify the log frames in a range of the volume. Raises the same errors as :meth:`open`."""
         data = await self._object.read(part.position, part.size)
         if self._index.valid_bytes(part.slot, part.size, data) < part.size:
             raise damaged_frames(self._object.path, part.position)
         return data
 
     async def find_time(self, timestamp_ms: int, start: int) -> int | None:
-        """Offset of the first record from ``start`` on whose timestamp is at least ``timestamp_ms``; None if
-        there is none. Raises as :meth:`open`."""
+        """Return the offset of the first record at or after ``start`` whose timestamp is at least
+        ``timestamp_ms``, or None if there is none. Raises the same errors as :meth:`open`.
+        """
         first = max(start, self._index.offsets[self._index.slot_of_time(timestamp_ms)])
         for part in self.parts(first, self._volume.end_offset, _SEARCH_BYTES):
             found = find_time_in(await self.read(part), timestamp_ms, start)
@@ -194,8 +209,10 @@ class ArchivedVolume:
 def find_time_in(
     frames: Buffer, timestamp_ms: int, start: int, aborted: Sequence[Aborted] = ()
 ) -> int | None:
-    """Offset of the first record in log frames, from ``start`` on, whose timestamp is at least
-    ``timestamp_ms``; None if there is none. Batches of aborted transactions do not count."""
+    """Search log frames for the first record at or after offset ``start`` whose timestamp is at least
+    ``timestamp_ms``. Return its offset, or None if there is none. Batches of aborted transactions are
+    skipped.
+    """
     data = memoryview(frames)
     for frame, at in iter_frames(data, check=False):
         if frame.kind != BATCH:
@@ -208,7 +225,8 @@ def find_time_in(
             continue
         try:
             found = find_time(batch, timestamp_ms, start)
-        except CorruptBatch:  # of an old release; whoever reads it is told how to continue
+        # An old release wrote this batch. The reader will get an error that explains how to continue.
+        except CorruptBatch:
             return max(header.base_offset, start)
         if found is not None:
             return found[0]
@@ -216,8 +234,9 @@ def find_time_in(
 
 
 def _probable_place(volume: Volume, start: int, end: int) -> tuple[int, int]:
-    """(position, size) of the bytes with the records of offsets [start, end), or the first of them, if all
-    records are of about the same size."""
+    """Estimate (position, size) of the bytes that hold the records at offsets [start, end), assuming that all
+    records have about the same size. The size is capped at ``_FIRST_BYTES``.
+    """
     record_bytes = volume.length / max(volume.end_offset - volume.base_offset, 1)
     skipped = int(max(start - volume.base_offset, 0) * record_bytes)
     position = max(skipped - _MARGIN_BYTES, 0)

@@ -1,4 +1,4 @@
-"""One broker's way to the archive."""
+"""Gives one broker access to the archive."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from raftlog.storage.config import ReplicaSpec
 
 REMOVALS: Final = "removals"
 OWNER_CHECK_S: Final = 60.0
-"""How often a broker that writes checks whose the archive is."""
+"""How often a broker that writes to the archive checks that its cluster still owns the archive."""
 
 
 class Archive:
-    """Reads and writes volumes.
+    """Reads and writes volume files in the archive, and tracks failures of the store.
 
     Args:
-        bucket: the cluster's folder in a store.
-        cluster_id: whose it is.
-        cache_bytes: how much of what was read to keep in memory.
+        bucket: The cluster's folder in the store.
+        cluster_id: The id of the cluster that owns the archive.
+        cache_bytes: The size of the in-memory read cache.
     """
 
     def __init__(self, bucket: Bucket, cluster_id: str, cache_bytes: int) -> None:
@@ -36,27 +36,29 @@ class Archive:
         self._cluster_id = cluster_id
         self._is_mine_until_s = 0.0
         self._faults: dict[str, str] = {}
-        """VOLUMES, CUTS (of :mod:`raftlog.archive`) or REMOVALS -> why the last try has failed, if it has."""
+        """Maps each kind of operation (VOLUMES, CUTS or REMOVALS) whose last attempt failed to the error
+        message.
+        """
         self.taken_by = ""
-        """Id of the cluster that has gone on from the archive; empty: none has."""
+        """The id of the cluster that has taken over the archive, or an empty string if none has."""
         self.bytes_written = 0
         self.errors = 0
         self.chunks: Final = ChunkCache(bucket, cache_bytes)
         self.losses: Final = Losses(asyncio.get_running_loop().time)
 
     def open_volume(self, spec: ReplicaSpec, volume: Volume) -> ArchivedFile:
-        """A volume's file. Nothing is asked yet."""
+        """Return a file object for reading a volume from the archive. No request is sent yet."""
         return ArchivedFile(self.chunks, volume_name(spec.topic_id, spec.partition, volume), volume.length)
 
     async def store_volume(self, spec: ReplicaSpec, volume: Volume, *data: Buffer) -> None:
-        """Write a volume.
+        """Upload a volume file to the archive.
 
         Args:
-            data: its bytes, one after another.
+            data: The buffers that make up the file, in order.
 
         Raises:
-            ArchiveUnavailable, ArchiveRefused.
-            DamagedData: these are not all of its bytes.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
+            DamagedData: The total size of ``data`` differs from the volume's length.
         """
         if sum(map(len, data)) != volume.length:
             raise DamagedData("a volume is not whole", path=self.open_volume(spec, volume).path, position=0)
@@ -70,21 +72,27 @@ class Archive:
 
     @property
     def fault(self) -> str:
-        """Why the store does not take what this broker writes; empty: it does."""
+        """The reason why this broker's writes to the archive are failing, or an empty string if they
+        succeed.
+        """
         return next((why for what, why in self._faults.items() if what != REMOVALS), "")
 
     @property
     def removal_fault(self) -> str:
-        """Why the store does not remove what nobody needs any more; empty: it does."""
+        """The reason why deleting unneeded objects from the archive is failing, or an empty string if it
+        succeeds.
+        """
         return self._faults.get(REMOVALS, "")
 
     @contextmanager
     def noting_faults(self, what: str) -> Iterator[None]:
-        """Remember why the store does not do what it is asked meanwhile, or that it does. Small objects may
-        fit where large ones do not.
+        """Record a store error raised inside the ``with`` block, or clear the recorded error if the block
+        succeeds.
+
+        Errors are tracked per kind of operation, because small uploads may succeed while large ones fail.
 
         Args:
-            what: VOLUMES, CUTS or REMOVALS.
+            what: The kind of operation: VOLUMES, CUTS or REMOVALS.
         """
         try:
             yield
@@ -95,15 +103,17 @@ class Archive:
         self.forget_fault(what)
 
     def forget_fault(self, what: str) -> None:
-        """The archive has the newest of these, VOLUMES or CUTS."""
+        """Clear the recorded error for one kind of operation (such as VOLUMES or CUTS), once the archive is
+        up to date.
+        """
         self._faults.pop(what, None)
 
     async def remove(self, names: Sequence[str]) -> None:
-        """Remove objects.
+        """Remove objects from the archive.
 
         Raises:
-            ArchiveUnavailable, ArchiveRefused: also if another cluster has gone on from here, which may need
-                them.
+            ArchiveUnavailable, ArchiveRefused: A request to the store failed, or another cluster has taken
+                over the archive and may need the objects.
         """
         if names:
             with self.noting_faults(REMOVALS):
@@ -118,5 +128,5 @@ class Archive:
             raise
 
     async def close(self) -> None:
-        """Stop what is under way."""
+        """Cancel all reads that are in flight."""
         await self.chunks.close()

@@ -1,8 +1,8 @@
-"""Reads objects of the archive in chunks, and keeps the newest ones in memory.
+"""Reads archive objects in chunks, and caches the most recently used chunks in memory.
 
-A chunk costs as much as a few bytes: a request. So whoever wants some bytes gets the chunk around them, and
-all who want the same chunk wait for one request. One takes longer to come than to read. So a reader that goes
-on from chunk to chunk finds the next ones already on their way.
+Fetching a chunk costs one request, the same as fetching a few bytes. A read therefore fetches the whole chunk
+around the wanted bytes, and concurrent readers of a chunk share one request. Downloading a chunk takes longer
+than consuming it, so the next chunks are prefetched for sequential readers.
 """
 
 from __future__ import annotations
@@ -17,22 +17,24 @@ from raftlog.record.frame import Buffer
 
 CHUNK_BYTES: Final = 4 << 20
 AHEAD: Final = 3
-"""How many chunks come before a reader asks for them."""
+"""The number of chunks to prefetch for a sequential reader."""
 _COMING_PART: Final = 4
-"""One in so many bytes of the cache may be on their way without being asked for."""
+"""Prefetching pauses while the downloads in flight add up to the cache size divided by this number."""
 
 Chunk: TypeAlias = tuple[str, int]
-"""Name of the object, and the chunk's number in it."""
+"""Identifies a chunk by the object's name and the chunk's number within the object."""
 
 
 class ChunkCache:
-    """Args:
-        bucket: to read from.
-        bytes_max: how much to keep.
+    """An LRU cache of chunks of archive objects.
+
+    Args:
+        bucket: The archive folder to read from.
+        bytes_max: The maximum size of the cache.
 
     Attributes:
-        requests: how many chunks were asked for.
-        bytes_read: how much came.
+        requests: The number of chunks requested from the store.
+        bytes_read: The number of bytes received from the store.
     """
 
     def __init__(self, bucket: Bucket, bytes_max: int) -> None:
@@ -45,23 +47,23 @@ class ChunkCache:
         self._coming: dict[Chunk, asyncio.Task[memoryview]] = {}
 
     def get(self, chunk: Chunk) -> memoryview | None:
-        """The chunk, if it is in memory."""
+        """Return the chunk if it is cached, and None otherwise."""
         data = self._chunks.get(chunk)
         if data is not None:
             self._chunks.move_to_end(chunk)
         return data
 
     async def load(self, chunk: Chunk) -> memoryview:
-        """The chunk, from the archive if need be.
+        """Return the chunk, downloading it if it is not cached.
 
         Raises:
-            FileNotFoundError, ArchiveUnavailable, ArchiveRefused.
+            FileNotFoundError, ArchiveUnavailable, ArchiveRefused: The download failed.
         """
         data = self.get(chunk)
         return await asyncio.shield(self.fetch(chunk)) if data is None else data
 
     def fetch(self, chunk: Chunk) -> asyncio.Task[memoryview]:
-        """Begin to load a chunk that is not in memory, unless that is under way."""
+        """Start downloading a chunk that is not cached, or return the download that is already in flight."""
         task = self._coming.get(chunk)
         if task is None:
             task = self._coming[chunk] = asyncio.get_running_loop().create_task(self._fetch(chunk))
@@ -69,17 +71,17 @@ class ChunkCache:
         return task
 
     def fetch_ahead(self, chunk: Chunk) -> None:
-        """As :meth:`fetch`, for a chunk that nobody wants yet. Does nothing while many are on their way."""
+        """Prefetch a chunk, unless it is cached or too many downloads are already in flight."""
         if chunk not in self._chunks and len(self._coming) < self._bytes_max // CHUNK_BYTES // _COMING_PART:
             self.fetch(chunk)
 
     def forget(self, name: str) -> None:
-        """Read this object anew next time."""
+        """Drop the cached chunks of this object, so that it is downloaded again next time."""
         for chunk in [each for each in self._chunks if each[0] == name]:
             self._bytes -= len(self._chunks.pop(chunk))
 
     def has(self, chunk: Chunk) -> bool:
-        """Whether the chunk is in memory."""
+        """Return whether the chunk is cached."""
         return chunk in self._chunks
 
     async def _fetch(self, chunk: Chunk) -> memoryview:
@@ -97,7 +99,7 @@ class ChunkCache:
         return data
 
     async def close(self) -> None:
-        """Stop loading."""
+        """Cancel all downloads."""
         tasks = list(self._coming.values())
         for task in tasks:
             task.cancel()
@@ -105,16 +107,18 @@ class ChunkCache:
 
 
 def _seen(task: asyncio.Task[memoryview]) -> None:
-    """Whoever waited has gone. The next one who wants the chunk asks again."""
+    """Retrieve a failed download's exception so that asyncio does not log it. The download may have no
+    waiters, and the next reader of the chunk retries it.
+    """
     if not task.cancelled():
         task.exception()
 
 
 class ArchivedFile:
-    """An object of the archive, as a file of storage.
+    """Presents an archive object as a read-only file for the storage layer.
 
     Args:
-        size: of the object, which never changes.
+        size: The size of the object, which never changes.
     """
 
     def __init__(self, cache: ChunkCache, name: str, size: int) -> None:
@@ -123,7 +127,7 @@ class ArchivedFile:
         self._size = size
 
     def try_read(self, position: int, size: int) -> Buffer | None:
-        """The bytes, if they are in memory."""
+        """Return the bytes if they are all cached, and None otherwise."""
         parts = []
         for number in self._numbers(position, size):
             data = self._cache.get((self.path, number))
@@ -134,11 +138,11 @@ class ArchivedFile:
         return _cut(parts, position, size)
 
     async def read(self, position: int, size: int) -> Buffer:
-        """Read up to ``size`` bytes; fewer at the end of the object.
+        """Read up to ``size`` bytes. Fewer are returned at the end of the object.
 
         Raises:
-            DamagedData: there is no such object.
-            ArchiveUnavailable, ArchiveRefused.
+            DamagedData: The object does not exist.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         loads = [self._cache.load((self.path, number)) for number in self._numbers(position, size)]
         try:
@@ -149,7 +153,7 @@ class ArchivedFile:
         return _cut(parts, position, size)
 
     def close(self) -> None:
-        """There is nothing to close."""
+        """Do nothing, because this file holds no resources."""
 
     def _numbers(self, position: int, size: int) -> range:
         end = min(position + size, self._size)
@@ -165,7 +169,7 @@ class ArchivedFile:
 
 
 def _cut(parts: list[memoryview], position: int, size: int) -> Buffer:
-    """The bytes. Those of one chunk are not copied."""
+    """Extract a byte range from consecutive chunks. A range within a single chunk is not copied."""
     start = position % CHUNK_BYTES
     if len(parts) <= 1:
         return parts[0][start : start + size] if parts else b""

@@ -1,8 +1,9 @@
-"""What a broker knows to be missing in the archive, and what was written again from disks.
+"""Tracks the objects that a broker has found missing from the archive, and those it has rewritten from disk.
 
-A store loses nothing by itself. Somebody removes objects by hand or by a rule, or disks of a shared file
-system fail. Whoever runs the cluster has to hear of it, also when all is there again: it would happen once
-more."""
+Object stores do not lose objects by themselves. Either a person or a life-cycle rule removed them, or disks
+of a shared file system failed. The operator needs to know even after everything has been rewritten, because
+it is likely to happen again.
+"""
 
 from __future__ import annotations
 
@@ -11,31 +12,33 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 REMEMBERED_S: Final = 3600.0
-"""For so long it is said that something was written again."""
+"""For how many seconds a rewritten object is still reported."""
 _NAMED_MAX: Final = 100
 
 
 class Losses:
-    """Args:
-        clock_s: monotonic.
+    """Tracks missing and recently rewritten archive objects.
+
+    Args:
+        clock_s: A monotonic clock, in seconds.
 
     Attributes:
-        rewritten: how many objects were written again.
+        rewritten: The number of objects that have been rewritten.
     """
 
     def __init__(self, clock_s: Callable[[], float]) -> None:
         self.rewritten = 0
         self._clock_s = clock_s
         self._missing: dict[str, str] = {}
-        """Name of an object -> what it has, for messages."""
+        """Maps the name of each missing object to a description of its content, for use in messages."""
         self._recent: deque[tuple[float, str]] = deque(maxlen=_NAMED_MAX)
 
     def add(self, name: str, what: str) -> None:
-        """An object is gone, cut short or damaged."""
+        """Record that an object is missing, truncated or damaged. ``what`` describes its content."""
         self._missing[name] = what
 
     def written(self, names: Iterable[str]) -> None:
-        """These are there again, or others with the same content."""
+        """Record that these objects have been rewritten, or replaced by others with the same content."""
         for name in names:
             what = self._missing.pop(name, None)
             if what is not None:
@@ -43,21 +46,23 @@ class Losses:
                 self._recent.append((self._clock_s(), what))
 
     def forget(self, names: Iterable[str]) -> None:
-        """Nobody needs these any more, or another broker looks after them."""
+        """Stop tracking these objects, because they are no longer needed or another broker is responsible for
+        them.
+        """
         for name in names:
             self._missing.pop(name, None)
 
     @property
     def count(self) -> int:
-        """How many objects are missing."""
+        """The number of missing objects."""
         return len(self._missing)
 
     def missing(self) -> list[str]:
-        """What they have; of very many, the first ones."""
+        """Return descriptions of the missing objects, up to ``_NAMED_MAX`` of them."""
         return list(self._missing.values())[:_NAMED_MAX]
 
     def recent(self) -> list[str]:
-        """What was written again lately."""
+        """Return descriptions of the objects that were rewritten recently."""
         while self._recent and self._recent[0][0] < self._clock_s() - REMEMBERED_S:
             self._recent.popleft()
         return [what for _, what in self._recent]

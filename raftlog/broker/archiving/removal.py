@@ -1,16 +1,18 @@
-"""Removes from the archive what nobody needs any more, when no cut that is kept names it.
+"""Removes unneeded volume files from the archive once no retained cut (cluster snapshot) references them.
 
-Offsets below the end of a partition's volumes are never archived again, and ids of topics are never used
-again. So what the newest state of the partition, or the newest metadata, does not name, no later cut names
+Offsets below the end of a partition's volumes are never archived again, and topic ids are never reused. If
+the newest partition state or the newest metadata does not reference an object, no later cut will reference it
 either.
 
-From which cut on that is so is written into the archive, as the name of an empty object::
+The first cut that no longer needs an object is recorded in the archive, in the name of an empty marker
+object::
 
     volumes/<topic id>/<partition>/<volume>.unneeded-<number of the cut>
     volumes/<topic id>/all.unneeded-<number of the cut>                       the topic was deleted
 
-So it does not matter for how long a cluster runs at a time, nor who leads. When that cut is the oldest one
-that is kept, both go. Clocks have no part in that."""
+Removal therefore works across restarts and leader changes. When that cut has become the oldest retained one,
+the object and its marker are both removed. No clock is involved.
+"""
 
 from __future__ import annotations
 
@@ -29,19 +31,25 @@ _WRITES_AT_ONCE: Final = 16
 
 
 class KnownCuts(NamedTuple):
-    """What a broker knows of the cuts that are kept."""
+    """What a broker knows about the cuts (cluster snapshots) that the archive retains."""
 
     newest: int = 0
     marked_s: float = 0.0
-    """When the marks of the newest one were made here, by the loop's clock."""
+    """When this broker marked its logs' positions for the newest cut (cluster snapshot), by the event loop's
+    clock.
+    """
     oldest: int = 0
-    """0: unknown."""
+    """The number of the oldest retained cut (cluster snapshot), or 0 if unknown."""
     taken: int = -1
-    """With this one the cluster took the archive; -1: unknown. Before it, others decided what is needed."""
+    """The number of the cut (cluster snapshot) with which this cluster took over the archive, or -1 if
+    unknown. Markers up to this number are ignored, because other clusters wrote them.
+    """
 
 
 def split_marker(name: str) -> tuple[str, int]:
-    """What an object says to be unneeded, and from which cut on; (name, 0) if it is no such marker."""
+    """Split a marker's name into the name of the unneeded object and the number of the first cut (cluster
+    snapshot) that does not need it. Return (name, 0) if the name is not a marker's.
+    """
     found = _MARKER.fullmatch(name)
     return (found[1], int(found[2], 16)) if found else (name, 0)
 
@@ -49,16 +57,17 @@ def split_marker(name: str) -> tuple[str, int]:
 @dataclass(slots=True)
 class _Thing:
     since_s: float
-    """When it was first seen that nobody needs it."""
+    """When the item was first found to be unneeded, by the event loop's clock."""
     markers: set[int]
-    """Numbers in the names of its markers."""
+    """The cut numbers in the names of this item's marker objects."""
 
 
 class Unneeded:
-    """What nobody needs, of a partition or of all topics.
+    """Tracks unneeded items in the archive (one partition's volume files, or deleted topics) until they can
+    be removed.
 
     Args:
-        archive: that has it.
+        archive: The archive that holds the items.
     """
 
     def __init__(self, archive: Archive) -> None:
@@ -66,29 +75,34 @@ class Unneeded:
         self._things: dict[str, _Thing] = {}
 
     def note(self, things: Mapping[str, set[int]]) -> None:
-        """The archive has all of these, and nobody needs them: names -> numbers in their markers."""
+        """Replace the set of unneeded items. ``things`` maps each item's name to the cut numbers in its
+        existing markers.
+        """
         now_s = asyncio.get_running_loop().time()
         self._things = {
             name: self._things.get(name) or _Thing(now_s, set(markers)) for name, markers in things.items()
         }
 
     def keep(self, names: Iterable[str]) -> None:
-        """These are needed after all."""
+        """Stop tracking these items, for example because they turn out to be needed."""
         for name in names:
             self._things.pop(name, None)
 
     def has_news(self, cuts: KnownCuts) -> bool:
-        """Whether :meth:`mark` or :meth:`due` have something to do."""
+        """Return whether any item is ready to be marked by :meth:`mark` or removed according to
+        :meth:`due`.
+        """
         return any(self._is_unmarked(each, cuts) or _is_due(each, cuts) for each in self._things.values())
 
     def _is_unmarked(self, thing: _Thing, cuts: KnownCuts) -> bool:
         return cuts.taken >= 0 and thing.since_s < cuts.marked_s and not _number(thing, cuts)
 
     async def mark(self, cuts: KnownCuts) -> None:
-        """Write down since which cut things are not needed. Whoever calls this has led since they were noted.
+        """Write a marker for each unmarked item, to record that it is unneeded from the newest cut (cluster
+        snapshot) on. The caller must have been the leader ever since the items were noted.
 
         Raises:
-            ArchiveUnavailable, ArchiveRefused.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         names = [name for name, thing in self._things.items() if self._is_unmarked(thing, cuts)]
 
@@ -101,17 +115,19 @@ class Unneeded:
             await asyncio.gather(*map(mark, names[start : start + _WRITES_AT_ONCE]))
 
     def due(self, cuts: KnownCuts) -> list[str]:
-        """Names of what no cut names that is kept."""
+        """Return the names of the items that can be removed, because no retained cut (cluster snapshot)
+        references them.
+        """
         return [name for name, thing in self._things.items() if _is_due(thing, cuts)]
 
     async def remove(self, names: Iterable[str], objects: Iterable[str] | None = None) -> None:
-        """Remove these things, and then their markers.
+        """Remove these items from the archive, and then their markers.
 
         Args:
-            objects: what they consist of; None: of one object each.
+            objects: The names of the objects that make up the items. If None, each item is a single object.
 
         Raises:
-            ArchiveUnavailable, ArchiveRefused.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         names = list(names)
         markers = [
@@ -126,7 +142,9 @@ class Unneeded:
 
 
 def _number(thing: _Thing, cuts: KnownCuts) -> int:
-    """From which cut on nobody needs it; 0: that is not known."""
+    """Return the number of the first cut (cluster snapshot) that does not need the item, or 0 if that is
+    unknown.
+    """
     return min((number for number in thing.markers if number > cuts.taken), default=0)
 
 

@@ -1,5 +1,8 @@
-"""A listing shows what is gone or cut short. Other damage shows only when an object is read, so each look at
-the archive reads some, in turn."""
+"""Chooses which archive objects to read back and verify.
+
+A listing reveals missing and truncated objects, but other damage shows only when an object is read. Each
+periodic check of the archive therefore reads a few objects, in round-robin order.
+"""
 
 from __future__ import annotations
 
@@ -8,22 +11,23 @@ from typing import Final, Generic, TypeVar
 
 BYTES_MAX: Final = 32 << 20
 OBJECTS_MAX: Final = 256
-"""Of one look: they cost money."""
+"""The maximum number of objects to read in one check, because each request costs money."""
 
 T = TypeVar("T", bound=Hashable)
 
 
 class Scrub(Generic[T]):
-    """Says whose turn it is."""
+    """Picks the objects to verify next, in round-robin order."""
 
     def __init__(self) -> None:
         self._queue: dict[T, None] = {}
 
     def next(self, sizes: Mapping[T, int]) -> list[T]:
-        """Those of these objects that have waited longest; at least one, if there is any.
+        """Return the objects that have waited longest to be verified. At least one is returned unless
+        ``sizes`` is empty.
 
         Args:
-            sizes: each object -> its bytes.
+            sizes: The size in bytes of each object.
         """
         waiting = [each for each in self._queue if each in sizes]
         waiting += [each for each in sizes if each not in self._queue]

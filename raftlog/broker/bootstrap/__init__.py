@@ -1,5 +1,17 @@
-"""How the data directories of a cluster begin: founded, joined, or recovered after the loss of a majority.
+"""Initialises the data directories of a cluster: by bootstrapping a new cluster, joining a running one,
+restoring from an archive, or recovering from the loss of a majority.
 
-Begin with ``founding.py`` (a new cluster) and ``joining.py`` (a new broker of a running one).
-``loss_assessment.py`` and ``forced_recovery.py`` carry out ``raftlog recover``; the first explains how.
+Start reading at ``founding.py`` (bootstrapping a new cluster) and ``joining.py`` (adding a broker to a
+running cluster). ``loss_assessment.py`` and ``forced_recovery.py`` implement ``raftlog recover``, and the
+first of them explains the approach.
+
+Terms used in this package:
+
+- A *cut* is a snapshot of the whole cluster in the archive. A *tail* is an archived log segment, and a
+  *volume* is an immutable file of older records. See :mod:`raftlog.archive`.
+- A *timeline* (``history`` in some names) is a Raft group's log since bootstrap or since the last forced
+  recovery. Each new timeline starts at a much higher term.
+- An *offset gap* is a range of offsets that a partition skips, so that the offsets of lost records are not
+  reused.
+- An *amnesiac* replica may have lost writes, and does not vote until it has caught up.
 """

@@ -1,14 +1,13 @@
-"""What becomes of its archive when a cluster starts from its own disks.
+"""Decides what happens to the archive when a cluster starts from its own disks.
 
-=============================== =========================================================================
-the start                       what happens
-=============================== =========================================================================
-names none, or the cluster's    it says there that it runs. If the store is away or the folder is empty,
-                                only ``take_over`` starts it: another cluster may have gone on from there
-names another one               it is refused
-moves it                        the new folder is taken, if it has the volumes of the old one or that is
-                                gone. When brokers run, ``MoveArchive`` tells them
-=============================== =========================================================================
+The outcome depends on the arguments of the start:
+
+- No archive is named, or the cluster's current one is. The cluster records in the archive that it is running.
+  If the store is unreachable or the folder is empty, the start requires ``take_over``, because another
+  cluster may have been restored from that archive.
+- A different archive is named. The start is rejected.
+- The archive is to be moved. The cluster claims the new folder, provided that it contains all volume files of
+  the old folder or the old folder is gone. Once the brokers are running, ``MoveArchive`` notifies them.
 """
 
 from __future__ import annotations
@@ -27,19 +26,24 @@ from raftlog.telemetry.visible import shell_word
 
 
 class Claim(NamedTuple):
-    """What is left to do when brokers run, and to say."""
+    """The result of claiming an archive: what remains to be done once the brokers run, and warnings to
+    show.
+    """
 
     move: MoveArchive | None = None
     left: Bucket | None = None
-    """The folder from which the cluster moves, if it is there."""
+    """The archive folder that the cluster is moving away from, or None if there is none or it is gone."""
     warnings: tuple[str, ...] = ()
 
 
 class ArchiveClaim:
-    """Args:
-    open_folder: returns the cluster's folder in the archive at a URL.
-    log: the newest that the disks have of the metadata; None: none can be read.
-    take_over: the user says that no other cluster uses the archive, and that nothing there is needed.
+    """Claims the archive for a cluster that starts from its own disks.
+
+    Args:
+        open_folder: Returns the cluster's folder in the archive at a given URL.
+        log: The most recent metadata log on the disks, or None if no disk has a readable one.
+        take_over: The user confirms that no other cluster uses the archive, and that its contents may be
+            given up.
     """
 
     def __init__(
@@ -56,12 +60,15 @@ class ArchiveClaim:
         self._take_over = take_over
 
     async def keep(self, named: str, now_ms: int) -> Claim:
-        """Go on with the cluster's archive, or begin with the one that is named; empty: none is.
+        """Keep using the cluster's archive, or start using ``named`` if the cluster has none yet.
+
+        Args:
+            named: The archive URL that the user passed, or an empty string.
 
         Raises:
-            ConfigError: the cluster has another one.
-            ArchiveTaken: another cluster has gone on from there.
-            ArchiveUnavailable, ArchiveRefused: the store.
+            ConfigError: The cluster already has a different archive.
+            ArchiveTaken: Another cluster has been restored from the archive.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         had = self._log.archive
         if not (named or had):
@@ -73,7 +80,8 @@ class ArchiveClaim:
                 hint=f"move_archive={named!r} (--move-archive {shell_word(named)}) goes on there",
             )
         try:
-            # Cuts below a mount point would have lower numbers than those that are there once it is mounted.
+            # An empty folder may be an unmounted mount point. Archive cuts (cluster snapshots) written there
+            # would get lower numbers than the ones that appear once the file system is mounted.
             if had and not await list_cuts(bucket):
                 raise ArchiveUnavailable(
                     f"{bucket.url} is empty, but the cluster had its archive there: is the file system "
@@ -94,17 +102,18 @@ class ArchiveClaim:
         return Claim()
 
     async def move(self, url: str, now_ms: int) -> Claim:
-        """Go on with the archive at this URL; empty: without one.
+        """Switch to the archive at ``url``, or stop using an archive if ``url`` is empty.
 
         Raises:
-            NeedsUpgrade: brokers may not know how.
-            ConfigError: the new folder lacks volumes, or topics need an archive.
-            DataNotNew: another cluster has used the new folder.
-            ArchiveUnavailable, ArchiveRefused: its store.
+            NeedsUpgrade: The cluster's feature level is too low for moving an archive.
+            ConfigError: The new folder lacks volume files, or some topics require an archive.
+            DataNotNew: Another cluster has used the new folder.
+            ArchiveUnavailable, ArchiveRefused: A request to the new archive's store failed.
         """
         had, level, command = self._log.archive, self._log.level, MoveArchive(url)
         if had in ("", url):
-            if had and not await list_cuts(self._open_folder(had)):  # it is gone, and begins anew
+            # The archive's contents are gone, so initialise it again.
+            if had and not await list_cuts(self._open_folder(had)):
                 await self._take(self._open_folder(had), now_ms, take_over=False)
             return await self.keep(url, now_ms)
         if level < command.needs_level:
@@ -131,10 +140,14 @@ class ArchiveClaim:
     async def _compare(
         self, old: Bucket, there: set[tuple[str, int]], new: Bucket | None
     ) -> tuple[Bucket | None, str]:
-        """The old folder if it is there, and what the user has to know.
+        """Check that the new archive folder has all volume files of the old one.
 
         Args:
-            there: the volumes in the new one.
+            there: (name, size) of each volume file in the new folder.
+
+        Returns:
+            The old folder (None if it is empty or unreachable), and a warning for the user (empty if there is
+            none).
         """
         lost = "records that only it had cannot be read, unless the new archive is a copy"
         try:
@@ -159,7 +172,7 @@ class ArchiveClaim:
 
 
 async def _list_volumes(bucket: Bucket) -> set[tuple[str, int]]:
-    """(name, size) of all."""
+    """Return (name, size) of every volume file in the archive folder."""
     return {
         (each.name, each.size)
         async for part in bucket.list(VOLUMES)

@@ -1,10 +1,10 @@
-"""Gives the brokers of a new cluster the data of another one, from a cut in the archive.
+"""Restores the brokers of a new cluster from an archive cut (a snapshot of an earlier cluster).
 
-Each broker computes the same new metadata and writes its own replicas, with the snapshots and log entries of
-the cut. So all replicas of a group are equal, and older records are read from the archive. Compacted topics
-are copied, because their replicas have all of their records.
+Each broker computes the same new metadata and writes its own replicas from the snapshots and log entries in
+the cut, so all replicas of a Raft group are identical. Older records stay in the archive and are read from
+there. The volume files of compacted topics are copied, because their replicas keep all records on disk.
 
-No broker may start before all have finished: until then their identities say ``recovering``.
+No broker may start until all of them have finished. Until then, their identities are marked ``recovering``.
 """
 
 from __future__ import annotations
@@ -54,22 +54,24 @@ _ENTRIES_AT_ONCE: Final = 1000
 async def restore_broker(
     disk: Disk, plan: FoundingPlan, broker_id: int, bucket: Bucket, cut: Cut, archive: str | None = None
 ) -> None:
-    """Write a broker's part of the cluster into its directory. If that was begun before, it keeps the volumes
-    that are complete, and does the rest anew.
+    """Restore one broker's replicas from the archive into its data directory.
+
+    If an earlier attempt was interrupted, complete volume files are kept and everything else is redone.
 
     Args:
-        archive: URL of the archive, which may be a copy; None: it is where the cut says.
+        archive: The URL of the archive, which may be a copy of the original. If None, the URL stored in the
+            restored metadata is kept.
 
     Raises:
-        DataDirError: the directory has other data.
-        IncompatibleVersion: a newer release has written the cut.
-        DamagedData, ArchiveUnavailable, ArchiveRefused: the archive.
-        StorageFull, StorageFailed: the device.
+        DataDirError: The directory contains other data.
+        IncompatibleVersion: The cut (cluster snapshot) was written by a newer release.
+        DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
+        StorageFull, StorageFailed: The disk is full or has failed.
     """
     check_level(bucket, cut)
     identity = await found(disk, plan, broker_id, is_restored=True)
     if identity.survivors and not identity.recovering and not identity.incarnation:
-        return  # it was the others that were interrupted
+        return  # This broker has finished its restore. Only other brokers were interrupted.
     if identity.incarnation or not identity.recovering:
         raise DataDirError(f"broker {broker_id} has data already, which is not from the archive")
     await _remove_begun(disk)
@@ -78,9 +80,11 @@ async def restore_broker(
     metadata = restored_metadata(MetadataState.restore(before.data), plan.cluster_id, plan.metadata_members)
     is_copy = archive not in (None, metadata.archive)
     metadata.archive = archive or metadata.archive
-    # An interrupted restore begins again from the cut with which this cluster took the archive.
+    # An interrupted restore starts over from the takeover cut that this cluster itself created in the
+    # archive.
     is_last = cut.kind == CLEAN_STOP or (cut.follows_stop and cut.cluster_id == plan.cluster_id)
-    # With a clean stop nothing is lost. But a copy may lack that the cluster has gone on from there.
+    # After a clean stop no records are lost, so no new timeline is needed. A copy of the archive is the
+    # exception: it may not show that the cluster was restarted after that stop.
     histories = 0 if is_last and not is_copy else await count_beginnings(bucket, cut, plan.cluster_id)
     if histories and metadata.feature_level >= GAPS_LEVEL:
         metadata.gaps = {
@@ -125,7 +129,9 @@ async def restore_broker(
 
 
 async def _remove_begun(disk: Disk) -> None:
-    """Remove all data but complete volumes, whose names say what is in them."""
+    """Remove what an interrupted restore has written, except complete volume files, which are named by their
+    content and can be reused.
+    """
     await disk.remove("MANIFEST")
     await disk.remove_tree("journal")
     for replica in await disk.list(REPLICAS_FOLDER):
@@ -136,10 +142,10 @@ async def _remove_begun(disk: Disk) -> None:
 
 
 async def read_metadata(pieces: Pieces) -> LogSnapshot:
-    """The metadata of a cut.
+    """Return the cluster metadata stored in an archive cut (cluster snapshot), as a single log snapshot.
 
     Raises:
-        DamagedData, ArchiveUnavailable, ArchiveRefused.
+        DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
     """
     snapshot, entries = await pieces.contents(METADATA_TOPIC_ID, 0)
     state = restored_state(MetadataState, snapshot, entries)
@@ -149,13 +155,15 @@ async def read_metadata(pieces: Pieces) -> LogSnapshot:
 
 
 async def finish_restore(disk: Disk, plan: FoundingPlan, broker_id: int) -> None:
-    """All brokers have their data: this one may start."""
+    """Allow this broker to start. Call this only after all brokers have restored their data."""
     identity = await found(disk, plan, broker_id)
     await store_identity(disk, msgspec.structs.replace(identity, recovering=False))
 
 
 async def is_complete(bucket: Bucket, tails: Sequence[Tail]) -> bool:
-    """Whether tails that are about to become a cut have each group of the cluster once."""
+    """Return whether these archived log segments (tails) cover the metadata and every partition of the
+    cluster.
+    """
     cut = Cut(0, b"", "", 0, 0, 0, tuple(tails))
     pieces = await Pieces.read(bucket, cut)
     if not pieces.has(METADATA_TOPIC_ID, 0):
@@ -189,11 +197,11 @@ async def _fill(store: BrokerStore, log: ReplicaLog, contents: Contents) -> None
 async def _append(
     store: BrokerStore, log: ReplicaLog, state: HardState, entries: Sequence[Entry] = ()
 ) -> None:
-    """Append entries, and wait until they are synced."""
+    """Append entries and wait until they are synced."""
     durable: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def done(error: BaseException | None) -> None:
-        if durable.cancelled():  # another group has failed
+        if durable.cancelled():  # The wait was cancelled because restoring another group failed.
             return
         if error is None:
             durable.set_result(None)
@@ -208,14 +216,17 @@ async def _append(
 def _begin_history(
     spec: ReplicaSpec, contents: Contents, histories: int, gaps: int, offset: int | None, now_ms: int
 ) -> Contents:
-    """Add the beginning of a new history: records that came after the cut are lost, and consumers notice that
-    by the term.
+    """Return ``contents`` extended with the first entries of a new timeline.
+
+    Records written after the archive cut (cluster snapshot) are lost. Consumers detect this by the jump in
+    the term.
 
     Args:
-        histories: how many clusters have gone on from these contents, this one included.
-        gaps: see :attr:`Cut.gaps`. Each came with a history.
-        offset: where a partition's records end; None: it is no partition of a topic.
-        now_ms: leader time of the first entry, if there are no others.
+        histories: The number of clusters that have been restored from these contents, including this one.
+        gaps: The number of offset gaps in the abandoned data (see :attr:`Cut.gaps`). Each came with a new
+            timeline.
+        offset: The end offset of the partition, or None for an internal Raft group, which has no records.
+        now_ms: The leader time to give the first entry if the log is empty.
     """
     snapshot, entries = contents
     last = entries[-1] if entries else snapshot
@@ -230,7 +241,7 @@ def _begin_history(
 
 
 async def _get_volumes(disk: Disk, bucket: Bucket, spec: ReplicaSpec, volumes: tuple[Volume, ...]) -> None:
-    """List the volumes of a partition, and copy those that replicas have to have."""
+    """Write the partition's list of volume files, and download those that replicas must keep on disk."""
     for volume in volumes:
         if not volume.is_archived and not await has_volume(disk, spec.replica_id, volume):
             name = volume_name(spec.topic_id, spec.partition, volume)

@@ -1,7 +1,7 @@
-"""Reads all that a cluster would begin with, before it takes an archive.
+"""Reads and verifies an archive cut (cluster snapshot) before a new cluster takes over the archive.
 
-What is damaged or gone costs what it holds: the rest of each group that needs it is written into a new tail.
-So brokers get a cut that is whole, and all of them the same one.
+A damaged or missing object loses only the data that it held. What remains of each affected Raft group is
+written to a new archived log segment (tail). As a result, all brokers restore from the same, intact cut.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ from raftlog.storage.snapshot_file import LogSnapshot
 
 _METADATA: Final = METADATA_TOPIC_ID, 0
 _AT_ONCE: Final = 64
-"""Groups that are read side by side."""
+"""The maximum number of Raft groups that are read concurrently."""
 _BYTES_AT_ONCE: Final = 64 << 20
 _SENTENCES_MAX: Final = 100
 _NAMED_MAX: Final = 10
 
 
 def portions(pieces: Pieces, groups: Iterable[Group]) -> Iterable[list[Group]]:
-    """The groups, as many at a time as may be in memory together."""
+    """Yield the Raft groups in batches that are small enough to hold in memory together."""
     some: list[Group] = []
     size = 0
     for group in groups:
@@ -70,7 +70,7 @@ def portions(pieces: Pieces, groups: Iterable[Group]) -> Iterable[list[Group]]:
 
 
 def check_level(bucket: Bucket, cut: Cut) -> None:
-    """Raise IncompatibleVersion if a newer release has written the cut."""
+    """Raise IncompatibleVersion if the archive cut (cluster snapshot) was written by a newer release."""
     if cut.level > FEATURE_LEVEL_MAX:
         raise IncompatibleVersion(
             f"{bucket.url} was written at feature level {cut.level}; this release knows {FEATURE_LEVEL_MAX}"
@@ -78,27 +78,30 @@ def check_level(bucket: Bucket, cut: Cut) -> None:
 
 
 async def check_cut(bucket: Bucket, cut: Cut, *, mends: bool) -> Cut:
-    """Read everything of a cut.
+    """Read and verify all data that a restore from this archive cut (cluster snapshot) needs.
 
     Args:
-        mends: write what is left of damaged groups. Otherwise nothing is written, and nobody can begin with
-            the result if something is missing.
+        mends: If True, write the salvaged data of damaged Raft groups to the archive. If False, nothing is
+            written, so the result cannot be restored from if anything is missing.
 
     Returns:
-        The cut with its ``ends``, with what is ``missing``, and with tails that are whole.
+        The cut with ``ends`` and ``missing`` filled in, and with only intact log segments (tails).
 
     Raises:
-        DamagedData: the metadata are lost.
-        IncompatibleVersion: a newer release has written the cut.
-        ArchiveUnavailable, ArchiveRefused.
+        DamagedData: The cluster metadata is lost.
+        IncompatibleVersion: The cut was written by a newer release.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     check_level(bucket, cut)
     return await _CutCheck(bucket, cut, await read_indexes(bucket, cut.tails), mends).run()
 
 
 def gaps_left_behind(cuts: Mapping[int, Cut | None], checked: Cut) -> int:
-    """The most gaps of offsets that a partition may have had: what the takeovers say and the checked cut
-    shows, one for each cut that is damaged, and one for a forced recovery or a power cut."""
+    """Return an upper bound on the number of offset gaps that any partition may have had.
+
+    The bound starts from the gaps recorded in the takeover cuts (cluster snapshots) and in ``checked``. It
+    adds one for each damaged cut, and one for a possible forced recovery or power failure.
+    """
     most, begun = _gaps_in(checked), set[str]()
     for number, cut in cuts.items():
         if cut is None or cut.kind != TAKEOVER or number - 1 not in cuts:
@@ -116,8 +119,11 @@ def _gaps_in(cut: Cut) -> int:
 
 
 class _CutCheck:
-    """Args:
-    indexes: the pieces of each of the cut's tails; None: it is damaged or gone.
+    """Holds the state of one run of :func:`check_cut`.
+
+    Args:
+        indexes: Maps each archived log segment (tail) of the cut to its pieces, or to None if it is damaged
+            or missing.
     """
 
     def __init__(
@@ -129,12 +135,16 @@ class _CutCheck:
         self._pieces = Pieces(bucket)
         self._lost = [tail for tail, pieces in indexes.items() if pieces is None]
         self._behind_loss: set[Tail] = set()
-        """A group whose last piece is in one of these had no later one in a tail that is lost."""
+        """Log segments (tails) that no lost segment can have continued. A Raft group whose last piece is in
+        one of them has not lost the end of its log.
+        """
         for tail, pieces in indexes.items():
             if pieces is not None:
                 self._pieces.add(tail, pieces)
                 self._behind_loss.add(tail)
-            elif not (cut.kind == CLEAN_STOP or cut.follows_stop):  # these have each group once
+            # A clean stop stores each group in only one segment, so a lost segment cannot continue another
+            # one.
+            elif not (cut.kind == CLEAN_STOP or cut.follows_stop):
                 self._behind_loss.clear()
         self._damaged = {tail.name for tail in self._lost}
         self._cuts: dict[int, Cut | None] = {}
@@ -195,9 +205,12 @@ class _CutCheck:
     # -- what there is of a group ----------------------------------------------------------------------------
 
     async def _read(self, group: Group) -> Contents | None:
-        """What the cut has; None: that is damaged, or lacks something."""
+        """Return the group's snapshot and entries from the archive, or None if they are damaged or
+        incomplete.
+        """
         if not self._pieces.has(*group):
-            return Contents(None, [])  # it had no leader by then, or all of it was in a lost tail
+            # The group had no leader yet, or all of its data was in a lost segment.
+            return Contents(None, [])
         try:
             return await self._pieces.contents(*group)
         except DamagedData as error:
@@ -206,7 +219,7 @@ class _CutCheck:
             return None
 
     def _is_doubtful(self, group: Group) -> bool:
-        """Whether a lost tail may have had its end."""
+        """Return whether the end of the group's log may have been in a lost archived log segment (tail)."""
         chain = self._pieces.chain(group)
         return bool(self._lost) and not (chain and chain[-1][0] in self._behind_loss)
 
@@ -220,7 +233,7 @@ class _CutCheck:
         return await self._remains.contents(group)
 
     def _is_short(self, group: Group, contents: Contents) -> bool:
-        """Whether the cut is known to have had entries behind these."""
+        """Return whether the archive's index shows that the group had more entries than ``contents`` has."""
         chain = self._pieces.chain(group)
         return bool(chain) and _end_of(contents) < chain[-1][1].end
 
@@ -248,7 +261,8 @@ class _CutCheck:
         else:
             spare = None
         what = "changes of topics, users and permissions"
-        is_current = spare is not None and self._cut.kind == RUNNING  # a stop writes no spare
+        # A clean stop does not update the spare copy of the metadata.
+        is_current = spare is not None and self._cut.kind == RUNNING
         if not is_current or has_holes(left) or self._is_short(_METADATA, left):
             self._note(_METADATA, left, "the metadata", what)
         if whole is None or _end_of(left) > _end_of(whole):
@@ -300,20 +314,22 @@ class _CutCheck:
             self._replace(group, found.contents)
 
     def _written_before(self, listed: list[Found]) -> list[Found]:
-        """Those volumes that were there when the cut was made."""
+        """Return the listed volume files that already existed when the cut (cluster snapshot) was created."""
         if self._cut.number >= max(self._cuts, default=0):
             return listed
         return [each for each in listed if each.modified_ms <= self._created_ms]
 
 
 def _end_of(contents: Contents) -> int:
-    """Index of the last entry."""
+    """Return the index of the last log entry in ``contents``, or 0 if it is empty."""
     last = contents.entries[-1] if contents.entries else contents.snapshot
     return 0 if last is None else last.index
 
 
 def _joined(kind: type[MetadataState | GroupsState | TransactionsState], left: Contents) -> Contents:
-    """A log without holes: what does not follow from the entries that are left is passed over."""
+    """Return a log without holes. If entries are missing, apply the remaining ones to a new snapshot, and
+    skip any that no longer apply.
+    """
     if not has_holes(left):
         return left
     state = kind() if left.snapshot is None else kind.restore(left.snapshot.data)

@@ -1,16 +1,17 @@
-"""Lets a cluster that has lost a majority continue with the surviving brokers: carries out ``raftlog
-recover``.
+"""Implements ``raftlog recover``, which lets a cluster that has lost a majority continue with the surviving
+brokers.
 
-The brokers are stopped and their directories locked. Each step is synced before the next::
+The brokers are stopped and their directories are locked. Each step is synced before the next one starts:
 
-    identities      "recovering": from here on no broker starts until the recovery is finished
-    partitions      survivors: term and vote of the new history; in the most recent log: its configuration
-    metadata        the same, and commands that remove the lost brokers and their replicas
-    lost partitions empty replicas, for partitions without survivors
-    identities      recovered
+1. Mark the brokers' identities as ``recovering``. No broker can start until the recovery has finished.
+2. For each affected partition, write the term and vote of a new timeline to all surviving replicas, and
+   append the new configuration to the most recent log.
+3. Do the same for the metadata group, and append commands that remove the lost brokers and their replicas.
+4. Create empty replicas for partitions that have no surviving replica.
+5. Clear the ``recovering`` mark.
 
-If the process is killed, run it again. It skips groups that are finished: all members of their new
-configurations are survivors.
+If the process is killed, run it again. It skips the Raft groups that are already done, because all members of
+their new configurations are survivors.
 """
 
 from __future__ import annotations
@@ -67,14 +68,14 @@ async def examine(
     """Assess what is left of a cluster, without changing anything.
 
     Args:
-        disks: name for messages -> a locked disk.
+        disks: The locked disks, keyed by the name to use for each in messages.
 
     Returns:
-        By broker id, the contents of its directory and its disk; and the assessment.
+        The contents of each directory by broker id, the disks by broker id, and the assessment.
 
     Raises:
-        RecoveryRefused: these are not the directories of surviving brokers of one cluster.
-        DataDirError: one of them cannot be read.
+        RecoveryRefused: The directories do not belong to surviving brokers of a single cluster.
+        DataDirError: One of the directories cannot be read.
     """
     stores: dict[int, OfflineStore] = {}
     by_broker: dict[int, Disk] = {}
@@ -90,8 +91,9 @@ async def examine(
 
 
 def check_same_cluster(identities: Mapping[int, Identity]) -> None:
-    """Raise RecoveryRefused if these identities are of several clusters, or a recovery was begun with
-    others."""
+    """Raise RecoveryRefused if the identities belong to several clusters, or if an unfinished recovery was
+    started with a different set of brokers.
+    """
     clusters = {identity.cluster_id for identity in identities.values()}
     if len(clusters) != 1:
         raise RecoveryRefused(f"these are directories of {len(clusters)} different clusters")
@@ -104,7 +106,9 @@ def check_same_cluster(identities: Mapping[int, Identity]) -> None:
 
 
 async def check_stopped(runtime: Runtime, identities: Mapping[int, Identity]) -> None:
-    """Raise RecoveryRefused if a broker of the cluster answers: then it is neither lost nor stopped."""
+    """Raise RecoveryRefused if any broker of the cluster responds, because that broker is neither lost nor
+    stopped.
+    """
     book: dict[int, tuple[int, str, int]] = {}
     for identity in identities.values():
         for broker_id, address in identity.addresses.items():
@@ -118,7 +122,7 @@ async def check_stopped(runtime: Runtime, identities: Mapping[int, Identity]) ->
                 runtime, host, port, local, known.secret, timeout=_ANSWER_TIMEOUT_S
             )
         except RaftlogError:
-            return False  # nothing listens there, or another program does by now
+            return False  # Nothing listens on that port, or another program has taken it.
         connection.close()
         return True
 
@@ -132,7 +136,7 @@ async def check_stopped(runtime: Runtime, identities: Mapping[int, Identity]) ->
 
 
 async def _image(stores: Mapping[int, OfflineStore], disks: Mapping[int, Disk]) -> MetadataState:
-    """The metadata after all entries of the most recent log, committed or not."""
+    """Return the metadata state after applying all entries of the most recent log, committed or not."""
     source = metadata_source(stores)
     replica = stores[source].replicas[stores[source].identity.metadata_replica]
     snapshot = replica.snapshot
@@ -156,14 +160,14 @@ async def force_recovery(
     """Carry out the recovery. The disks are closed at the end.
 
     Args:
-        loss: the assessment of :func:`examine`.
-        stores: broker id -> the contents of its directory.
-        disks: broker id -> locked disk, of the surviving brokers.
-        now_ms: wall clock.
-        report: called with a message for each step that is durable.
+        loss: The assessment returned by :func:`examine`.
+        stores: The contents of each broker's directory, by broker id.
+        disks: The locked disk of each surviving broker, by broker id.
+        now_ms: The current wall-clock time.
+        report: Called with a progress message after each step has become durable.
 
     Raises:
-        StorageFailed, StorageFull: a disk failed; run the recovery again.
+        StorageFailed, StorageFull: A disk failed or is full. Run the recovery again.
     """
     for broker_id in loss.survivors:
         await _mark_identity(disks[broker_id], stores[broker_id].identity, loss.survivors, recovering=True)
@@ -176,7 +180,7 @@ async def force_recovery(
             identity = stores[broker_id].identity
             opened[broker_id] = await BrokerStore.open(disks[broker_id], disk_id=identity.disk_id)
         await _HistoryWriter(loss, opened, now_ms, report).run()
-        for broker_id in loss.survivors:  # everything that was written is synced
+        for broker_id in loss.survivors:  # All writes are synced by now, so the mark can be cleared.
             await _mark_identity(
                 disks[broker_id], stores[broker_id].identity, loss.survivors, recovering=False
             )
@@ -194,7 +198,7 @@ async def _mark_identity(
 
 
 class _HistoryWriter:
-    """Writes the new histories into the logs of the surviving replicas."""
+    """Starts a new timeline in the logs of the surviving replicas of each affected Raft group."""
 
     def __init__(
         self, loss: LossAssessment, stores: Mapping[int, BrokerStore], now_ms: int, report: Report
@@ -206,7 +210,9 @@ class _HistoryWriter:
 
     @property
     def _gaps_before(self) -> int:
-        """How many gaps a partition begins with of which nothing is left: more than any other one has."""
+        """The number of offset gaps that a completely lost partition starts with: one more than any surviving
+        partition has.
+        """
         ends = [copy.end_offset for group in self._loss.groups for copy in group.copies]
         return max(ends, default=0) // GAP_OFFSETS + 1
 
@@ -221,13 +227,14 @@ class _HistoryWriter:
             await self._create_empty(changes.image, topic_id, index, replica_id, broker_id)
 
     async def _begin_new_history(self, group: GroupAssessment, commands: list[Command]) -> None:
-        """Begin the group's new history with a configuration of survivors, of which one votes, and these
-        commands."""
+        """Start a new timeline for the group. Its first entries are a configuration of the survivors, with a
+        single voter, followed by ``commands``.
+        """
         best, *others = group.copies
         for copy in others:
             log = self._stores[copy.broker_id].logs[copy.replica_id]
-            # As if it had voted for the replica with the most recent log. From the term it knows that it
-            # lacks the beginning of the new history.
+            # Record a vote for the replica with the most recent log. The high term tells this replica that it
+            # does not have the first entry of the new timeline yet.
             state = HardState(group.term, best.replica_id, log.hard_state.commit)
             await self._append(copy.broker_id, log, state, ())
         log = self._stores[best.broker_id].logs[best.replica_id]
@@ -237,7 +244,8 @@ class _HistoryWriter:
         entries = self._entries(group, log, commands, gaps)
         await self._append_committed(best.broker_id, log, state, entries)
         for copy in group.copies:
-            # An amnesiac replica may have forgotten only votes and entries of the old history.
+            # Clear the lost-writes (amnesiac) mark: any forgotten votes and entries belong to the old
+            # timeline.
             await self._stores[copy.broker_id].logs[copy.replica_id].clear_amnesia()
         members = _listed(copy.broker_id for copy in group.copies)
         self._report(f"{group.name}: continues on brokers {members}, with the log of broker {best.broker_id}")
@@ -245,8 +253,9 @@ class _HistoryWriter:
     def _entries(
         self, group: GroupAssessment, log: ReplicaLog, commands: list[Command], gaps: int
     ) -> tuple[Entry, ...]:
-        """What follows the log's end in the new history."""
-        time_ms = log.last_leader_time_ms or self._now_ms  # nobody has watched how long ago that was
+        """Return the first entries of the new timeline, which follow the current end of the log."""
+        # Log time does not advance while the brokers are stopped.
+        time_ms = log.last_leader_time_ms or self._now_ms
         end = LogEnd(log.last_index, log.last_crc, time_ms)
         begun = first_entries(
             group.term, end, group.conf, [MetadataState.codec.encode(each) for each in commands]
@@ -273,15 +282,16 @@ class _HistoryWriter:
     async def _append_committed(
         self, broker_id: int, log: ReplicaLog, state: HardState, entries: tuple[Entry, ...]
     ) -> None:
-        """Append entries, and mark the whole log as committed. From then on no earlier configuration can come
-        into force again, and the recovery of this group is finished."""
+        """Append entries and mark the whole log as committed. After that, no earlier configuration can take
+        effect again, and the recovery of this group is complete.
+        """
         await self._append(broker_id, log, state, entries)
         await self._append(broker_id, log, HardState(state.term, state.vote, log.last_index), ())
 
     async def _append(
         self, broker_id: int, log: ReplicaLog, state: HardState, entries: tuple[Entry, ...]
     ) -> None:
-        """Append entries, and wait until they are synced."""
+        """Append entries and wait until they are synced."""
         durable: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def done(error: BaseException | None) -> None:
@@ -297,22 +307,24 @@ class _HistoryWriter:
 
 
 def _gaps_behind(group: GroupAssessment) -> int:
-    """How many gaps keep the offsets free of what a partition has lost; 0 if that is nothing."""
+    """Return how many offset gaps the partition needs so that lost offsets are not reused, or 0 if nothing
+    was lost.
+    """
     if group.data_loss is DataLoss.KEPT:
         return 0
     return group.term // HISTORY_TERMS - group.copies[0].term // HISTORY_TERMS
 
 
 class MetadataChanges:
-    """The commands that remove the lost brokers from the metadata.
+    """Builds the commands that remove the lost brokers from the metadata.
 
     Args:
-        loss: the assessment.
+        loss: The assessment of what was lost.
 
     Attributes:
-        commands: in order.
-        image: the metadata after these commands.
-        created: (topic id, partition, replica id, broker id) of empty replicas to create.
+        commands: The commands, in the order in which to append them.
+        image: The metadata state after applying the commands.
+        created: (topic id, partition, replica id, broker id) of each empty replica that has to be created.
     """
 
     def __init__(self, loss: LossAssessment) -> None:
@@ -321,7 +333,7 @@ class MetadataChanges:
         self.created: list[tuple[bytes, int, int, int]] = []
         if not loss.lost and not loss.groups:
             return
-        self._apply(TakeControl())  # commands of the previous controller are refused from now on
+        self._apply(TakeControl())  # This fences the previous controller: its commands are now rejected.
         load = Counter(dict.fromkeys(loss.survivors, 0))
         for topic in loss.image.topics.values():
             for partition in topic.partitions:

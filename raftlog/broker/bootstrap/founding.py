@@ -1,7 +1,9 @@
-"""Founds a cluster: once, explicitly, and on every broker's disk before the first election.
+"""Bootstraps a new cluster. This happens once, explicitly, and on every broker's disk before the first
+election.
 
-A plan names the founding brokers and the secret. Writing it into a directory gives the directory an identity.
-A directory that has one is recovered and never founded again, and a directory of another cluster is refused.
+A plan lists the initial brokers and the cluster secret. Writing the plan to a data directory gives the
+directory an identity. A directory that has an identity is never bootstrapped again: the broker recovers its
+data instead. A directory that belongs to another cluster is rejected.
 """
 
 from __future__ import annotations
@@ -21,13 +23,13 @@ from raftlog.storage.identity import Identity, find_identity, store_identity
 @keeps_path
 @dataclass(frozen=True, slots=True)
 class FoundingPlan:
-    """The facts that all founding brokers share.
+    """The values that all initial brokers share when a cluster is bootstrapped.
 
     Args:
-        cluster_id: random, never changes.
-        cluster_name: its name for users.
-        secret: by which brokers and clients prove that they belong to the cluster.
-        brokers: ids of the founding brokers.
+        cluster_id: A random id that never changes.
+        cluster_name: The cluster's name as users see it.
+        secret: The shared secret with which brokers and clients prove that they belong to the cluster.
+        brokers: The ids of the initial brokers.
     """
 
     cluster_id: str
@@ -37,10 +39,11 @@ class FoundingPlan:
 
     @classmethod
     def new(cls, name: str, brokers: Sequence[int], random: Random | None = None) -> FoundingPlan:
-        """A plan with a new cluster id and secret (from the operating system unless ``random`` is given).
+        """Create a plan with a new cluster id and secret. Randomness comes from the operating system unless
+        ``random`` is given.
 
         Raises:
-            ConfigError: too many brokers.
+            ConfigError: There are too many brokers.
         """
         if len(brokers) >= FIRST_REPLICA_ID:
             raise ConfigError(
@@ -53,7 +56,9 @@ class FoundingPlan:
 
     @property
     def metadata_members(self) -> tuple[tuple[int, int], ...]:
-        """(broker id, replica id) of the metadata group: replica ids 1, 2, … in the order of the brokers."""
+        """(broker id, replica id) of each member of the metadata group. Replica ids are 1, 2, … in broker
+        order.
+        """
         return tuple((broker_id, position + 1) for position, broker_id in enumerate(self.brokers))
 
 
@@ -62,16 +67,17 @@ def _source(random: Random | None) -> Random:
 
 
 def decide(name: str, found: Mapping[int, Identity | None], random: Random | None = None) -> FoundingPlan:
-    """The plan under which the directories were founded, or a new one if none of them has an identity.
+    """Return the plan with which the directories were bootstrapped, or a new plan if none of them has an
+    identity.
 
     Args:
-        name: the cluster's name.
-        found: broker id -> the identity in its directory, or None.
+        name: The cluster's name.
+        found: Maps each broker id to the identity in its directory, or to None if there is none.
 
     Raises:
-        ForeignDataDir: the directories belong to different clusters, to a cluster of another name, or to
+        ForeignDataDir: The directories belong to different clusters, to a cluster with another name, or to
             other brokers.
-        DataDirError: ``raftlog recover`` has begun in one of them and has not finished.
+        DataDirError: ``raftlog recover`` was started in one of the directories and has not finished.
     """
     known = {broker_id: identity for broker_id, identity in found.items() if identity is not None}
     if not known:
@@ -97,14 +103,16 @@ def decide(name: str, found: Mapping[int, Identity | None], random: Random | Non
     for identity in known.values():
         identity.check_recovered()
     members = tuple(broker_id for broker_id, _ in first.metadata_voters)
-    # Do not wait for brokers that were lost for good.
+    # Do not wait for brokers that are permanently lost.
     members = next((identity.survivors for identity in known.values() if identity.survivors), members)
     return FoundingPlan(first.cluster_id, name, first.secret, members)
 
 
 def half_restored(found: Mapping[int, Identity | None]) -> FoundingPlan | None:
-    """The plan of a cluster that was to go on from an archive, if that was interrupted; None: there is none.
-    Nobody has run then, so it begins anew."""
+    """Return the plan of an interrupted restore from an archive, or None if there is no such restore.
+
+    No broker has run yet in that case, so the restore can start over.
+    """
     known = [identity for identity in found.values() if identity is not None]
     begun = next((each for each in known if each.recovering), None)
     if begun is None or any(identity.incarnation for identity in known):
@@ -113,12 +121,15 @@ def half_restored(found: Mapping[int, Identity | None]) -> FoundingPlan | None:
 
 
 def may_run(plan: FoundingPlan, found: Mapping[int, Identity | None]) -> list[int]:
-    """The brokers that may be started: those whose directory has an identity. A member without one has lost
-    its data, or its node is away, and an empty replica in its place must not vote.
+    """Return the ids of the brokers that may be started, which normally are those whose directory has an
+    identity.
 
-    All founders may be started if none has an identity (a new cluster), or if a majority has one and has
-    never run. Then no leader was ever elected and nothing was acknowledged, and a founding that was
-    interrupted is completed.
+    A member without an identity has lost its data, or its node is down. An empty replica in its place must
+    not vote.
+
+    All initial brokers may be started if none has an identity (a new cluster), or if a majority has one but
+    has never run. In that case no leader was ever elected and nothing was acknowledged, so it is safe to
+    complete the interrupted bootstrap.
     """
     known = {broker_id: identity for broker_id, identity in found.items() if identity is not None}
     never_ran = sum(known[each].incarnation == 0 for each in plan.brokers if each in known)
@@ -135,13 +146,14 @@ async def found(
     *,
     is_restored: bool = False,
 ) -> Identity:
-    """Give the directory its identity under ``plan``, unless it has that identity already.
+    """Bootstrap a data directory: write its identity according to ``plan``, unless it already has that
+    identity.
 
     Args:
-        is_restored: the broker may not start before it has its data from the archive.
+        is_restored: If True, the broker must not start until its data has been restored from the archive.
 
     Raises:
-        ForeignDataDir: the directory belongs to another cluster, or to another broker of this one.
+        ForeignDataDir: The directory belongs to another cluster, or to another broker of this cluster.
     """
     known = await find_identity(disk)
     if known is not None:

@@ -1,8 +1,8 @@
-"""Lets a broker's process keep memory that it has freed and will need again.
+"""Makes the broker process keep freed memory that it will need again.
 
-By default glibc gives it back to the system when there is some at the end of the heap: after each burst of
-records, and with each topic that is deleted. With the next records the system then has to allocate and clear
-every page again, which takes seven times as long as to copy them.
+By default, glibc returns free memory at the end of the heap to the operating system. That happens after each
+burst of records and whenever a topic is deleted. For the next records, the kernel then has to allocate and
+zero every page again, which takes seven times as long as copying the records.
 """
 
 from __future__ import annotations
@@ -11,10 +11,11 @@ import ctypes
 from typing import Final
 
 _KEPT_BYTES: Final = 64 << 20
-"""As much as the newest log entries take, which are always in memory. Twice as much is kept at most."""
+"""The amount of free memory to keep, equal to the size of the cache of recent log entries. Up to twice this
+amount is kept before the heap is trimmed.
+"""
 _HEAP_BYTES: Final = 32 << 20
-"""Up to this size, the greatest that glibc allows, buffers come from the heap. Each larger one comes from the
-system."""
+"""Buffers up to this size, the maximum that glibc allows, are allocated on the heap. Larger ones use mmap."""
 _M_TRIM_THRESHOLD: Final = -1
 _M_TOP_PAD: Final = -2
 _M_MMAP_THRESHOLD: Final = -3
@@ -22,8 +23,9 @@ _M_MMAP_THRESHOLD: Final = -3
 
 
 def keep_freed_memory() -> None:
-    """Give memory back only above twice _KEPT_BYTES, and then down to these. Without glibc, nothing
-    happens."""
+    """Configure glibc to trim the heap only when twice ``_KEPT_BYTES`` is free, and to keep ``_KEPT_BYTES``
+    even then. Does nothing without glibc.
+    """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         mallopt(_M_MMAP_THRESHOLD, _HEAP_BYTES)

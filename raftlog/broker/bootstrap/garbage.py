@@ -1,4 +1,4 @@
-"""How often a broker's process looks for garbage in reference cycles."""
+"""Tunes how often Python's cyclic garbage collector runs in a broker process."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ _THRESHOLDS: Final = 10_000, 20, 50
 
 
 def collect_rarely() -> None:
-    """Let Python look for cycles less often than by default.
+    """Make the cyclic garbage collector run less often than by default.
 
-    A broker makes few of them, but keeps many objects for each partition, and each search goes through all
-    that are new. With 10,000 partitions that is 40 % of the work of creating them.
+    A broker creates few reference cycles, but keeps many objects per partition, and each collection traverses
+    all new objects. With 10,000 partitions, that accounts for 40 % of the work of creating them.
     """
     gc.set_threshold(*_THRESHOLDS)

@@ -1,12 +1,13 @@
-"""Lets a new broker join a running cluster. A broker whose disk was wiped joins as a new one.
+"""Lets a new broker join a running cluster. A broker whose disk was wiped joins as a new broker.
 
-The new broker asks any broker of the cluster. The metadata group gives it a broker id and an id for its
-replica of the metadata group. With these it writes its identity and starts like any other. Its replica begins
-with the group's first configuration, of which it is not a member. So it cannot vote before the group's leader
-has made it a learner, brought it up to date, and perhaps made it a voter.
+The new broker sends a join request to any broker of the cluster. The metadata group assigns it a broker id,
+and an id for its replica of the metadata group. The broker stores these in its identity and then starts like
+any other. Its metadata replica starts with the group's initial configuration, of which it is not a member. It
+therefore cannot vote until the leader has added it as a learner, caught it up, and possibly promoted it to a
+voter.
 
-The disk id is written to the disk before the first request. So a broker that asks again after a crash gets
-the same ids.
+The disk id is written to disk before the first request, so a broker that retries after a crash gets the same
+ids.
 """
 
 from __future__ import annotations
@@ -41,12 +42,12 @@ _RETRY_S: Final = 0.2
 @keeps_path
 @dataclass(frozen=True, slots=True)
 class JoiningPlan:
-    """The cluster to join.
+    """Describes the cluster that a new broker joins.
 
     Args:
-        cluster_id: its id.
-        cluster_name: its name for users.
-        secret: by which the new broker proves that it may join.
+        cluster_id: The cluster's id.
+        cluster_name: The cluster's name as users see it.
+        secret: The cluster secret, with which the new broker proves that it may join.
         addresses: (host, port) of running brokers.
     """
 
@@ -67,17 +68,19 @@ async def join(
     timeout: float = 30.0,
     random: Random | None = None,
 ) -> Identity:
-    """Give an empty directory the identity of a new broker. A directory that has an identity keeps it.
+    """Join the cluster and write the new broker's identity to an empty directory. A directory that already
+    has an identity keeps it.
 
     Args:
-        node_id, zone: of the node on which the broker will run.
-        level: the highest feature level of its release.
-        timeout: how many seconds to wait for an answer.
-        random: source of the disk id; from the operating system unless given.
+        node_id, zone: The id and zone of the node on which the broker will run.
+        level: The highest feature level that the broker's release supports.
+        timeout: How many seconds to wait for a response.
+        random: The source of randomness for the disk id. The default is the operating system's.
 
     Raises:
-        ForeignDataDir: the directory belongs to another cluster.
-        RaftlogError: the cluster refuses, or no broker has answered; then this is the last error.
+        ForeignDataDir: The directory belongs to another cluster.
+        RaftlogError: The cluster rejected the request, or no broker responded in time (the last error is
+            raised).
     """
     known = await find_identity(disk)
     if known is not None:
@@ -105,7 +108,7 @@ async def join(
 
 
 async def _disk_id(disk: Disk, random: Random) -> bytes:
-    """The id for this directory: that of an earlier request, or a new one."""
+    """Return the disk id saved by an earlier join attempt, or generate and save a new one."""
     if await disk.exists(JOINING_PATH):
         return bytes(decode_checked(_MAGIC, _VERSION, await disk.read_file(JOINING_PATH), JOINING_PATH))
     if await disk.exists(MANIFEST_PATH):
@@ -118,7 +121,7 @@ async def _disk_id(disk: Disk, random: Random) -> bytes:
 async def _ask_brokers(
     dialer: Dialer, plan: JoiningPlan, request: JoinRequest, timeout: float
 ) -> JoinResponse:
-    """Ask one broker after another until one answers."""
+    """Send the join request to each broker in turn until one accepts it."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
     error: RaftlogError = RequestTimeout("no broker has answered", indeterminate=False)

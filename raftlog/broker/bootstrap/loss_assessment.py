@@ -1,24 +1,26 @@
-"""Assesses what is left of a cluster after a majority of a group is lost for good, and how it can continue.
-Pure.
+"""Assesses what is left of a cluster after a Raft group has permanently lost its majority, and how the
+cluster can continue. This module does no I/O.
 
 ::
 
     replica 1 (here)   ……… 118 119 120 | 121 122            ← most recent log: the group continues from here
-    replica 2 (lost)   ……… 118 119 120   121 122 123 124    ← perhaps acknowledged: nobody can know
+    replica 2 (lost)   ……… 118 119 120   121 122 123 124    ← possibly acknowledged: there is no way to know
     replica 3 (lost)   ……… 118 119 120   121 122 123
 
-The group continues with one more entry in that log: a configuration in which this replica alone votes, in a
-term far above any that the lost replicas can have reached (as etcd's ``--force-new-cluster`` does). The other
-survivors are learners in it, keep their logs, and get their votes back as they catch up. Until they have the
-beginning of the new history they neither vote nor campaign (``history_terms.lacks_beginning``): they still
-know the old configuration, in which they may be a majority.
+The group continues with one more entry in the most recent log: a configuration in which that replica is the
+only voter. The entry's term is far above any that the lost replicas can have reached, and starts a new
+*timeline* (compare etcd's ``--force-new-cluster``). The other survivors become learners. They keep their
+logs, and become voters again as they catch up. Until they have the first entry of the new timeline, they
+neither vote nor campaign (``history_terms.lacks_beginning``), because they still use the old configuration,
+in which they may form a majority.
 
-The most recent of the surviving logs has every entry that any survivor knows to be committed: the entries of
-its last term came from the leader of that term, which had all entries that were committed before (Raft
-section 5.4.3). What other survivors have beyond that, Raft replaces.
+The most recent surviving log has every entry that any survivor knows to be committed. The entries of its last
+term came from the leader of that term, which had all entries committed before (Raft section 5.4.3). Raft
+overwrites any conflicting entries on the other survivors.
 
-Groups that keep a majority lose nothing. If they have lost members, they begin a new history all the same, so
-that no lost broker is a member of any group: if its disk turns up later, it is not let in.
+Groups that still have a majority lose nothing. If they have lost members, they start a new timeline anyway,
+so that no lost broker remains a member of any group. If such a broker's disk turns up later, it is not
+admitted.
 """
 
 from __future__ import annotations
@@ -43,11 +45,13 @@ from raftlog.storage.recovery.replicas import RecoveredReplica
 from raftlog.storage.segments.segment import batch_fields
 
 _NO_DATA_LEFT: Final = "no data is left"
-"""What an OfflineStore says of a replica that was created and of which the journal has nothing."""
+"""The reason that an OfflineStore gives for a replica that was created but has nothing in the journal
+(WAL).
+"""
 
 
 class DataLoss(Enum):
-    """How much of a group's records is lost."""
+    """How much of a Raft group's data has been lost."""
 
     KEPT = "nothing is lost"
     CUT = "what was acknowledged beyond this is lost"
@@ -57,18 +61,18 @@ class DataLoss(Enum):
 
 @dataclass(frozen=True, slots=True)
 class SurvivingReplica:
-    """A surviving replica.
+    """Summarises the log of a replica on a surviving broker.
 
     Args:
-        broker_id: its broker.
-        replica_id: its id.
-        term: of its last entry.
-        index: of its last entry.
-        committed: index up to which it knows entries to be committed.
-        committed_offset: record offset after these entries.
-        end_offset: record offset after its last entry.
-        newest_term: the highest term that it knows.
-        amnesiac: whether it may have lost the end of its log.
+        broker_id: The broker that hosts the replica.
+        replica_id: The replica's id.
+        term: The term of its last entry.
+        index: The index of its last entry.
+        committed: The highest index that it knows to be committed.
+        committed_offset: The record offset after the committed entries.
+        end_offset: The record offset after its last entry.
+        newest_term: The highest term that it has seen.
+        amnesiac: True if it may have lost the end of its log.
     """
 
     broker_id: int
@@ -84,17 +88,17 @@ class SurvivingReplica:
 
 @dataclass(frozen=True, slots=True)
 class GroupAssessment:
-    """The state of a Raft group, and how it continues.
+    """Describes what is left of a Raft group, and how the group continues after the recovery.
 
     Args:
-        topic: name of the topic.
-        topic_id: of the topic.
-        partition: number of the partition that it replicates.
-        data_loss: how much of its records is lost.
-        copies: the surviving replicas, at most one per broker, the most recent log first.
-        missing: ids of members that are lost or cannot be used.
-        conf: the configuration with which it continues.
-        term: of the new history.
+        topic: The topic's name.
+        topic_id: The topic's id.
+        partition: The number of the partition that the group replicates.
+        data_loss: How much of the group's data has been lost.
+        copies: The surviving replicas, at most one per broker, with the most recent log first.
+        missing: The ids of the members that are lost or unusable.
+        conf: The configuration with which the group continues.
+        term: The first term of the new timeline.
     """
 
     topic: str
@@ -106,7 +110,7 @@ class GroupAssessment:
     conf: ConfState
     term: int
     damaged: tuple[tuple[int, int], ...] = ()
-    """(broker id, replica id) of damaged replicas, if there are no others."""
+    """(broker id, replica id) of each damaged replica. Filled in only if no usable replica is left."""
 
     @property
     def name(self) -> str:
@@ -115,16 +119,16 @@ class GroupAssessment:
 
 @dataclass(frozen=True, slots=True)
 class LossAssessment:
-    """The state of a cluster that has lost brokers.
+    """Describes the state of a cluster that has lost brokers.
 
     Args:
-        survivors: brokers whose directories were given.
-        lost: all other brokers of the cluster.
-        image: the metadata of the most recent log.
-        metadata: the metadata group.
-        groups: partitions that have lost members.
-        unaffected: number of the other partitions.
-        unusable: a message for each replica whose broker survives but whose data cannot be used.
+        survivors: The brokers whose directories the user provided.
+        lost: All other brokers of the cluster.
+        image: The metadata state according to the most recent metadata log.
+        metadata: The assessment of the metadata group.
+        groups: The assessments of the partitions that have lost members.
+        unaffected: The number of partitions that have not lost members.
+        unusable: One message for each replica that is on a surviving broker but whose data cannot be used.
     """
 
     survivors: tuple[int, ...]
@@ -137,16 +141,16 @@ class LossAssessment:
 
     @property
     def is_due(self) -> bool:
-        """Whether a group cannot continue without this recovery."""
+        """True if at least one Raft group cannot continue without a forced recovery."""
         fine = DataLoss.KEPT, DataLoss.DAMAGED
         return any(group.data_loss not in fine for group in (self.metadata, *self.groups))
 
 
 def metadata_source(stores: Mapping[int, OfflineStore]) -> int:
-    """The broker with the most recent metadata.
+    """Return the id of the broker that has the most recent metadata log.
 
     Raises:
-        DamagedData: none of them can be used.
+        DamagedData: No broker has a usable metadata log.
     """
     found = {
         broker_id: store.replicas[store.identity.metadata_replica]
@@ -160,14 +164,15 @@ def metadata_source(stores: Mapping[int, OfflineStore]) -> int:
 
 
 def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAssessment:
-    """Assess what is left.
+    """Assess what is left of the cluster on the surviving brokers.
 
     Args:
-        stores: broker id -> the contents of its directory.
-        image: the metadata after all entries of the log of :func:`metadata_source`.
+        stores: The contents of each broker's directory, by broker id.
+        image: The metadata state after applying all log entries of the broker that :func:`metadata_source`
+            returns.
 
     Raises:
-        RecoveryRefused: according to the metadata, a directory does not belong to the cluster.
+        RecoveryRefused: According to the metadata, one of the directories does not belong to the cluster.
     """
     for broker_id, store in stores.items():
         known = image.brokers.get(broker_id)
@@ -206,7 +211,7 @@ def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAsse
 
 
 def members_here(partition: Partition, stores: Mapping[int, OfflineStore]) -> dict[int, int]:
-    """Replica id -> broker id, of a partition's members on surviving brokers."""
+    """Map replica id to broker id for the partition's members that are on surviving brokers."""
     return {member: broker_id for member, broker_id in partition.members if broker_id in stores}
 
 
@@ -218,11 +223,11 @@ def _group(
     stores: Mapping[int, OfflineStore],
     founders: ConfState,
 ) -> GroupAssessment:
-    """Assess one group.
+    """Assess what is left of one Raft group.
 
     Args:
-        members: replica id -> broker id, of members on surviving brokers.
-        founders: the group's first configuration.
+        members: Maps replica id to broker id for the members on surviving brokers.
+        founders: The group's initial configuration.
     """
     found = {
         replica_id: (broker_id, stores[broker_id].replicas[replica_id])
@@ -256,8 +261,8 @@ def _group(
         for half in (conf.voters, conf.outgoing)
         if half
     )
-    # Only this replica has the beginning of the new history: until others have it, their votes must not
-    # count.
+    # Only the replica with the most recent log gets the first entry of the new timeline. The others are
+    # learners, because their votes must not count until they have that entry too.
     best_id = ranked[0]
     usable = {copy.replica_id for copy in copies.values()}
     conf = ConfState((best_id,), tuple(sorted(usable - {best_id})))
@@ -268,8 +273,12 @@ def _group(
 
 
 def _possible(confs: ConfStack, commit: int) -> Iterator[ConfState]:
-    """The configurations of the most recent log that may be in force. The end of a joint phase is appended
-    once the joint configuration is committed, so none before it can be, whether the log knows that or not."""
+    """Yield the configurations in the log that may be in effect, newest first.
+
+    The entry that ends a joint phase is appended only after the joint configuration is committed. If that
+    entry exists, the joint configuration and all earlier ones are ruled out, even if the commit index does
+    not show it.
+    """
     later: ConfState | None = None
     for conf in confs.possible(commit):
         if later is not None and conf.is_joint and leave(conf) == later:
@@ -289,7 +298,7 @@ def _next_history(copies: Iterable[SurvivingReplica]) -> int:
 
 
 def _recency(replica: RecoveredReplica) -> tuple[int, int]:
-    """(term, index) of the last entry, by which Raft compares logs (section 5.4.1)."""
+    """Return (term, index) of the last entry, by which Raft compares logs (section 5.4.1)."""
     recovered = replica.recovered
     return recovered.terms[-1][1] if recovered.terms else recovered.prev_term, recovered.last_index
 

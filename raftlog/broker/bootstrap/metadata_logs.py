@@ -1,16 +1,16 @@
-"""What stopped brokers know of the cluster's metadata: enough to say before a start whether it can succeed.
+"""Reads the metadata logs of stopped brokers, to predict whether starting them can succeed.
 
-::
+Suppose that a cluster was bootstrapped with brokers 0, 1, 2 and 3, and that 2 and 3 were drained later:
 
-    founded with 0 1 2 3, and 2 and 3 were drained        disks of 0 1    can elect a leader
-                                                          disks of 1 2 3  cannot: 2 and 3 have left, and 1
-                                                                          needs the vote of 0
-                                                          disks of 2 3    cannot: they were a half of four
+- The disks of 0 and 1 can elect a leader.
+- The disks of 1, 2 and 3 cannot, because 2 and 3 have left, and 1 needs the vote of 0.
+- The disks of 2 and 3 cannot, because they were only two of four voters.
 
-Members come and go, so neither the founders nor any single disk says who counts. The rule is that of Raft: a
-candidate needs a majority of the voters that its own log names, and nobody votes for a log that is older than
-his (thesis sections 3.4 and 4.1). So a disk with an old configuration decides nothing against a newer one,
-and whoever is refused here would have waited for votes that cannot come. Pure but for the reading.
+Membership changes over time, so neither the initial voters nor any single disk determines which brokers
+count. This module applies Raft's rule: a candidate needs a majority of the voters that its own log names, and
+no replica votes for a log that is older than its own (thesis sections 3.4 and 4.1). A disk with an old
+configuration therefore cannot overrule a newer one, and a start that is rejected here would have waited
+forever for votes. The only I/O in this module is reading the logs.
 """
 
 from __future__ import annotations
@@ -36,45 +36,47 @@ logger = logging.getLogger("raftlog.broker")
 
 
 class MetadataLog(msgspec.Struct, frozen=True):
-    """What one broker has of the metadata group's log."""
+    """Summarises one broker's copy of the metadata group's log."""
 
     replica_id: int
     term: int = 0
-    """Of the last entry; so is ``index``."""
+    """The term of the last entry. ``index`` is the index of that entry."""
     index: int = 0
     conf: ConfState | None = None
-    """The configuration in force. None: the log cannot be read. Its broker has it repaired by the others."""
+    """The current Raft configuration, or None if the log cannot be read. The broker then repairs the log from
+    its peers after it has started.
+    """
     campaigns: bool = False
-    """Whether it may be elected."""
+    """True if this replica may campaign to become leader."""
     votes: bool = True
-    """False: it has to hear from a leader first."""
+    """False if this replica must hear from a leader before it may vote."""
     hosts: dict[int, int] = {}
-    """Replica id -> broker id."""
+    """Maps each replica id of the metadata group to the id of its broker."""
     left: tuple[int, ...] = ()
-    """Brokers that were removed from the cluster."""
+    """The ids of the brokers that were removed from the cluster."""
     level: int = 1
     """The cluster's feature level."""
     archive: str = ""
-    """URL of the cluster's archive."""
+    """The URL of the cluster's archive."""
     saved_topics: tuple[str, ...] = ()
-    """Those with ``flush="archive"``."""
+    """The names of the topics that have ``flush="archive"``."""
 
     @property
     def voters(self) -> list[int]:
-        """Ids of the brokers that vote."""
+        """The ids of the brokers that are voters in the metadata group."""
         conf = self.conf or ConfState()
         return sorted(self.hosts[member] for member in voter_ids(conf) if member in self.hosts)
 
 
 async def read_metadata_log(disk: Disk) -> MetadataLog:
-    """Read what a stopped broker has, which changes nothing.
+    """Read the metadata log of a stopped broker, without changing anything.
 
     Args:
-        disk: of a founded directory.
+        disk: A data directory that has been bootstrapped.
 
     Raises:
-        DataDirError: the directory has no identity.
-        DamagedData: its identity is corrupt.
+        DataDirError: The directory has no identity.
+        DamagedData: The directory's identity file is corrupt.
     """
     identity = await find_identity(disk)
     assert identity is not None, "the directory was founded"
@@ -93,7 +95,7 @@ async def read_metadata_log(disk: Disk) -> MetadataLog:
 async def _describe(disk: Disk, identity: Identity, replica: RecoveredReplica | None) -> MetadataLog:
     own = identity.metadata_replica
     hosts = {member: broker_id for broker_id, member in identity.metadata_voters}
-    if replica is None:  # it has never run
+    if replica is None:  # The broker has never run.
         conf = metadata_spec(identity.metadata_voters, own).conf
         return MetadataLog(own, conf=conf, campaigns=is_voter(conf, own), hosts=hosts)
     image = await read_image(disk, replica)
@@ -118,11 +120,11 @@ async def _describe(disk: Disk, identity: Identity, replica: RecoveredReplica | 
 
 
 async def read_image(disk: Disk, replica: RecoveredReplica) -> MetadataState:
-    """The metadata after all entries of a log, committed or not.
+    """Return the metadata state after applying all entries of a log, committed or not.
 
     Raises:
-        DamagedData: the log is corrupt.
-        UnknownToRelease: a newer release has written it.
+        DamagedData: The log is corrupt.
+        UnknownToRelease: The log was written by a newer release.
     """
     snapshot = replica.snapshot
     image = MetadataState() if snapshot is None else MetadataState.restore(snapshot.data)
@@ -132,14 +134,16 @@ async def read_image(disk: Disk, replica: RecoveredReplica) -> MetadataState:
 
 
 def newest(logs: Collection[MetadataLog]) -> MetadataLog | None:
-    """The most recent of the logs that can be read; None: there is none."""
+    """Return the most recent readable log, or None if no log is readable."""
     read = [log for log in logs if log.conf is not None]
     return max(read, key=lambda log: (log.term, log.index), default=None)
 
 
 def can_elect(logs: Collection[MetadataLog]) -> bool:
-    """Whether the brokers with these logs can elect a leader of the metadata group. If none of the logs can
-    be read, that is for the brokers to find out."""
+    """Return whether the brokers with these logs can elect a leader of the metadata group.
+
+    If no log is readable, return True and let the brokers find out when they start.
+    """
     if newest(logs) is None:
         return True
     return any(log.campaigns and _is_elected(log, logs) for log in logs)

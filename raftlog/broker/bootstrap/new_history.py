@@ -1,7 +1,8 @@
-"""What a new history of a Raft group begins with (see ``broker/replication/history_terms.py``).
+"""Builds the first entries of a new timeline of a Raft group (see ``broker/replication/history_terms.py``).
 
-Records that were acknowledged may be lost then. In a partition their offsets are not given out again: a gap
-for each history since the last entry keeps them free, whatever was lost in one of those.
+A new timeline starts after a forced recovery or a restore, when acknowledged records may have been lost. A
+partition must not reuse their offsets. It therefore skips one range of offsets (a *gap*) for each timeline
+since its last entry, which covers whatever was lost in any of them.
 """
 
 from __future__ import annotations
@@ -19,21 +20,23 @@ from raftlog.storage.segments.segment import batch_fields
 
 
 class LogEnd(NamedTuple):
-    """The end of the log with which a group goes on."""
+    """The end of the log to which a new timeline is appended."""
 
     last_index: int
     crc: int
     time_ms: int
-    """Leader time of the last entry."""
+    """The leader time of the last entry."""
 
 
 def history_after(last_term: int, number: int = 1) -> int:
-    """The first term of the ``number``-th history after one that had reached ``last_term``."""
+    """Return the first term of the ``number``-th timeline after the one that contains ``last_term``."""
     return (last_term // HISTORY_TERMS + number) * HISTORY_TERMS
 
 
 def first_entries(term: int, end: LogEnd, conf: ConfState, commands: Sequence[bytes] = ()) -> list[Entry]:
-    """The configuration of the new history, and commands of the group's state machine."""
+    """Return the first entries of a new timeline: its configuration, followed by the given state machine
+    commands.
+    """
     contents = [(FrameKind.CONF, encode_conf(conf)), *((FrameKind.COMMAND, each) for each in commands)]
     entries: list[Entry] = []
     index, crc, time_ms = end
@@ -45,12 +48,12 @@ def first_entries(term: int, end: LogEnd, conf: ConfState, commands: Sequence[by
 
 
 def gap_entries(before: Entry, offset: int, gaps: int) -> Iterator[Entry]:
-    """So many gaps in a partition.
+    """Yield the empty batches that make a partition skip ``gaps`` ranges of offsets.
 
     Args:
-        before: the last entry, of the new history.
-        offset: the record offset where they begin.
-        gaps: how many.
+        before: The last entry of the log, which must belong to the new timeline.
+        offset: The record offset at which the first gap starts.
+        gaps: The number of gaps.
     """
     for _ in range(gaps * GAP_BATCHES):
         payload = stamped(EMPTY_BATCH, offset, before.term)

@@ -1,13 +1,14 @@
-"""Puts a partition together of which the archive has lost something.
+"""Reassembles a partition after the archive has lost part of its data.
 
 ::
 
-    volumes that its state names │ volumes that are there all the same │ batches in tails │ nothing │ batches
-                                                                         a new volume       a lost one
+    volumes listed in its state │ other volumes in the archive │ batches in tails │ nothing  │ batches
+                                                                 a new volume       a lost one
 
-A log cannot have holes, but its volumes can: one that *is lost* stands for records that nobody has, and
-readers are told of them. So all records go to volumes, and the partition goes on from a snapshot behind them,
-as after a clean stop.
+A Raft log cannot have holes, but a partition's volumes (immutable files of older records) can. A volume
+marked as *lost* is a placeholder for records that no longer exist, and readers are notified of the loss. All
+remaining records are therefore moved from the archived log segments (tails) into volumes, and the partition
+continues from a snapshot after them, as it does after a clean stop.
 """
 
 from __future__ import annotations
@@ -41,17 +42,19 @@ _GRANULE_BYTES: Final = StorageConfig().volume_index_interval_bytes
 
 
 class Salvaged(NamedTuple):
-    """What is left of a partition."""
+    """The result of salvaging a partition."""
 
     contents: Contents
     end: int
-    """Record offset after its last record."""
+    """The record offset after the partition's last record."""
     lost: list[tuple[int, int]]
-    """(first offset, the one after the last) of the records that are missing below ``end``."""
+    """The offset ranges [start, end) of the records that are missing below ``end``."""
     made: dict[str, list[Buffer]]
-    """Name -> content of the volumes that the archive has to get."""
+    """The contents of the new volume files that must be written to the archive, by name."""
     may_lack_end: bool = False
-    """Entries are missing behind the last record. Only a later batch would show whether they had any."""
+    """True if log entries are missing after the last record. Only a later batch would show whether those
+    entries contained records.
+    """
 
 
 class _Batch(NamedTuple):
@@ -61,7 +64,7 @@ class _Batch(NamedTuple):
 
 
 def has_holes(contents: Contents) -> bool:
-    """Whether an entry does not follow the one before."""
+    """Return whether any entry fails to follow its predecessor, by index or by checksum chain."""
     before: Entry | LogSnapshot | None = contents.snapshot
     for entry in contents.entries:
         expected = (1, entry.prev_crc) if before is None else (before.index + 1, before.crc)
@@ -72,11 +75,13 @@ def has_holes(contents: Contents) -> bool:
 
 
 class PartitionSalvage:
-    """Args:
-    group: the partition.
-    contents: what is left of its log.
-    listed: the objects in its folder of volumes.
-    is_compacted: whether its topic is.
+    """Salvages one partition from what is left of it in the archive.
+
+    Args:
+        group: The partition's topic id and number.
+        contents: The snapshot and entries that are left of its log.
+        listed: The objects in the archive folder that holds the partition's volume files.
+        is_compacted: True if the topic is compacted.
     """
 
     def __init__(
@@ -88,7 +93,7 @@ class PartitionSalvage:
         self._listed = listed
         self._made: dict[str, list[Buffer]] = {}
         self.state, self._batches = _replay(contents)
-        """As far as the log says."""
+        """The partition's state and batches, as far as they can be replayed from the remaining log."""
         volumes = self.state.volumes
         self._is_archived = volumes[-1].is_archived if volumes else not is_compacted
         last = contents.entries[-1] if contents.entries else contents.snapshot
@@ -96,25 +101,29 @@ class PartitionSalvage:
         self._time_ms = 0 if last is None else last.leader_time_ms
         known = [*reversed(contents.entries), contents.snapshot]
         self._terms = {each.term: each.index for each in known if each is not None}
-        """Term -> the first index that is known to have it."""
+        """Maps each term to the lowest index that is known to have that term."""
 
     async def run(self, damaged: Collection[Volume]) -> Salvaged:
-        """Args:
-            damaged: volumes of the state that cannot be used.
+        """Salvage the partition, and return its new contents together with what was lost.
+
+        Args:
+            damaged: The volume files that the partition's state lists but that cannot be used.
 
         Raises:
-            ArchiveUnavailable, ArchiveRefused.
+            ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         state, contents = self.state, self._contents
         volumes = [self._stand_for(each) if each in damaged else each for each in state.volumes]
         at = volumes[-1].end_offset if volumes else 0
-        found = await self._find_volumes(at if self._is_archived else 0)  # compaction replaces volumes
+        # For a compacted topic, search from offset 0, because compaction replaces older volumes.
+        found = await self._find_volumes(at if self._is_archived else 0)
         end = max([state.next_offset, *(each.end_offset for each in found)])
         if not damaged and not has_holes(contents) and end == state.next_offset:
             return Salvaged(contents, end, [], {})
         del volumes[_first_replaced(volumes, found, state.log_start) :]
         if not volumes and contents.snapshot is None and found and not self._has_beginning:
-            state.log_start = max(state.log_start, found[0].base_offset)  # retention has removed the others
+            # Retention has removed the earlier volumes.
+            state.log_start = max(state.log_start, found[0].base_offset)
         at = volumes[-1].end_offset if volumes else 0
         self._fill(volumes, deque(each for each in found if each.base_offset >= at), end)
         state.volumes = tuple(each for each in volumes if each.end_offset > state.log_start)
@@ -139,14 +148,15 @@ class PartitionSalvage:
     def _snapshot(self, volumes: Sequence[Volume], end: int) -> LogSnapshot:
         state = self.state
         index, term, crc = max([self._last, *map(_last_of, volumes)])
-        state.skip(index, end)  # what open transactions have written is in no volume
+        state.skip(index, end)  # Records of open transactions are dropped: no volume contains them.
         return LogSnapshot(index, term, crc, ConfState(), state.snapshot(), state.next_offset, self._time_ms)
 
     # -- volumes ---------------------------------------------------------------------------------------------
 
     async def _find_volumes(self, start: int) -> list[Volume]:
-        """The volumes in the archive from this offset on. Of several that overlap, the one that was written
-        last."""
+        """Return the usable volume files in the archive from offset ``start`` on. Of several that start at
+        the same offset, the most recently written one is preferred.
+        """
         named = [(name, each) for each in self._listed if (name := parse_volume_name(each.name)) is not None]
         found: list[Volume] = []
         for (base_offset, digest), each in sorted(named, key=lambda it: (it[0][0], -it[1].modified_ms)):
@@ -163,15 +173,19 @@ class PartitionSalvage:
         return found
 
     def _is_left_behind(self, volume: Volume) -> bool:
-        """Whether it has records of a cluster before, which came after the cut that the next one began with.
-        Then a later term begins below its end."""
+        """Return whether the volume file holds abandoned records, which an earlier cluster wrote after the
+        snapshot from which its successor was restored. In that case a later term starts before the volume's
+        end.
+        """
         return any(term > volume.last_term and at <= volume.last_index for term, at in self._terms.items())
 
     def _as_here(self, volume: Volume) -> Volume:
         return msgspec.structs.replace(volume, is_archived=self._is_archived)
 
     def _fill(self, volumes: list[Volume], found: deque[Volume], end: int) -> None:
-        """Add volumes up to this offset."""
+        """Extend ``volumes`` up to offset ``end``, using volume files found in the archive, new ones built
+        from log batches, and placeholders for lost records.
+        """
         batches = deque(self._batches)
         at = volumes[-1].end_offset if volumes else self.state.log_start
         while at < end:
@@ -209,7 +223,7 @@ class PartitionSalvage:
         return msgspec.structs.replace(made, last_batch_ms=self._time_ms, is_lost=True)
 
     def _make(self, start: int, frames: Iterable[tuple[Buffer, int]], last: tuple[int, int, int]) -> Volume:
-        """A volume of frames with so many records each."""
+        """Build a volume file from (frame, record count) pairs, and remember its content for upload."""
         layout, content = VolumeLayout(start, _GRANULE_BYTES), list[Buffer]([encode_header(*self._group)])
         for frame, count in frames:
             layout.add(frame, count, 0)
@@ -225,17 +239,19 @@ class PartitionSalvage:
 
 
 async def is_sound(bucket: Bucket, group: Group, volume: Volume) -> bool:
-    """Whether a volume that replicas copy to their disks is whole. Others are checked when they are read.
+    """Return whether a volume file is intact. Only volumes that replicas copy to their disks are verified
+    here. The others are verified when they are read, and count as intact.
 
     Raises:
-        ArchiveUnavailable, ArchiveRefused.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     return volume.is_archived or await has_content(bucket, *group, volume)
 
 
 def _first_replaced(named: Sequence[Volume], found: Sequence[Volume], log_start: int) -> int:
-    """From which of the named volumes on the found ones have all that these have. Compaction may have made
-    them later."""
+    """Return the position in ``named`` from which the ``found`` volume files cover the same offsets and can
+    replace them. A later compaction may have written such replacements.
+    """
     at = named[-1].end_offset if named else 0
     for volume in reversed(found):
         if volume.base_offset < at <= volume.end_offset:
@@ -251,8 +267,11 @@ def _last_of(volume: Volume) -> tuple[int, int, int]:
 
 
 def _run_of(batches: Iterable[_Batch], start: int, stop: int, *, is_first: bool) -> Iterator[_Batch]:
-    """The batches that follow one another from ``start`` on, and end at or below ``stop``. The log may start
-    within the first batch of the first volume."""
+    """Yield the consecutive batches that begin at offset ``start`` and end at or below ``stop``.
+
+    For the first volume file (``is_first``), ``start`` may lie inside the first batch, because the log can
+    start in the middle of a batch.
+    """
     for batch in batches:
         header = batch.header
         is_next = header.base_offset == start or (is_first and header.base_offset < start)
@@ -263,15 +282,16 @@ def _run_of(batches: Iterable[_Batch], start: int, stop: int, *, is_first: bool)
 
 
 def _no_records(start: int, end: int, index: int, term: int) -> Iterator[tuple[Buffer, int]]:
-    """Frames that cover these offsets."""
+    """Yield frames of empty batches that cover the offsets [start, end), each with a record count of 0."""
     for first in range(start, end, BATCH_OFFSETS):
         batch = batch_without_records(first, min(first + BATCH_OFFSETS, end), term)
         yield encode_frame(0, BATCH, term, index, 0, batch), 0
 
 
 def _replay(contents: Contents) -> tuple[PartitionState, list[_Batch]]:
-    """The state behind the entries, and their batches but those of transactions of which nobody knows how
-    they ended."""
+    """Replay the log, and return the resulting state and the batches. Batches of transactions whose outcome
+    is unknown are left out.
+    """
     snapshot, entries = contents
     state = PartitionState() if snapshot is None else PartitionState.restore(snapshot.data)
     headers = {e.index: BatchHeader.parse(e.frame, FRAME_HEADER_BYTES) for e in entries if e.kind == BATCH}
@@ -283,7 +303,8 @@ def _replay(contents: Contents) -> tuple[PartitionState, list[_Batch]]:
             starts.popleft()
         if entry.index != state.applied_index + 1:
             offset = starts[0][1] if starts else state.next_offset
-            if offset != state.next_offset:  # else no batch is missing, and no marker
+            # If the offsets match, no batch or transaction marker is missing.
+            if offset != state.next_offset:
                 state.skip(entry.index - 1, offset)
                 undecided.clear()
             state.applied_index = entry.index - 1

@@ -1,4 +1,6 @@
-"""A new cluster takes an archive, but only with a cut whose content it has found good."""
+"""Lets a new cluster take over an archive, after verifying the cut (cluster snapshot) that it will restore
+from.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +14,13 @@ from raftlog.errors import ArchiveInUse, DataDirError, DataNotFound
 
 
 class Takeover:
-    """First :meth:`prepare`, then brokers get their identities, and then :meth:`take`.
+    """Takes over an archive for a new cluster. Call :meth:`prepare`, then give the brokers their identities,
+    and then call :meth:`take`.
 
     Args:
-        cluster_id: of the new cluster.
-        newest: the cut that ``find_cut`` has returned.
-        number: of the cut to go on from; None: the newest one.
+        cluster_id: The id of the new cluster.
+        newest: The cut (cluster snapshot) that ``find_cut`` returned.
+        number: The number of the cut to restore from, or None for the newest one.
     """
 
     def __init__(self, bucket: Bucket, cluster_id: str, newest: Cut, number: int | None = None) -> None:
@@ -28,13 +31,14 @@ class Takeover:
         self._good: Cut | None = None
 
     async def prepare(self, *, mends: bool = True) -> Cut:
-        """Read everything, see :func:`~raftlog.broker.bootstrap.cut_check.check_cut`. The archive stays
-        whose it is.
+        """Read and verify the cut (cluster snapshot) to restore from, without changing who owns the archive.
+        See :func:`~raftlog.broker.bootstrap.cut_check.check_cut`.
 
         Raises:
-            DataNotFound: there is no cut with that number.
-            DataDirError: this cluster has begun before, with something else.
-            DamagedData, IncompatibleVersion, ArchiveUnavailable, ArchiveRefused.
+            DataNotFound: There is no cut with the requested number.
+            DataDirError: This cluster already started a restore from different data.
+            DamagedData, IncompatibleVersion, ArchiveUnavailable, ArchiveRefused: The archive could not be
+            read.
         """
         newest, number = self._newest, self._number
         if newest.cluster_id == self._cluster_id:
@@ -60,7 +64,9 @@ class Takeover:
         return self._good
 
     async def _prepare_again(self) -> Cut:
-        """The restore was interrupted. Some brokers may have finished, and the others need the same."""
+        """Prepare to resume an interrupted restore. Some brokers may have finished already, so the others
+        must get exactly the same data.
+        """
         newest, number = self._newest, self._number
         good = await check_cut(self._bucket, newest, mends=False)
         asked = next(
@@ -75,17 +81,18 @@ class Takeover:
         return newest
 
     async def take(self, now_ms: int, *, take_over: bool) -> Cut:
-        """Take the archive.
+        """Make this cluster the owner of the archive.
 
         Args:
-            take_over: also if the cluster before still makes cuts.
+            take_over: Take the archive even if the previous cluster is still creating cuts (cluster
+                snapshots).
 
         Returns:
-            The cut that says so, for ``restore_broker``.
+            The cut that records the takeover, to be passed to ``restore_broker``.
 
         Raises:
-            ArchiveInUse: another cluster was faster.
-            DamagedData, ArchiveUnavailable, ArchiveRefused.
+            ArchiveInUse: Another cluster claimed the archive first.
+            DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read or written.
         """
         good, newest = self._good or await self.prepare(), self._newest
         while newest.cluster_id != self._cluster_id:
@@ -98,14 +105,17 @@ class Takeover:
             newest = found
         if self._newest.number in (good.number, newest.number) or self._number is not None:
             return newest
-        # The cluster before lived, and has got further cuts in. Now it gets none, so there is time to read.
+        # The previous cluster was still alive and created more cuts (cluster snapshots). It is fenced now, so
+        # there is time to verify its last cut and restore from that one.
         last = await self._create(await check_cut(self._bucket, self._newest, mends=True), newest, now_ms)
         if last.cluster_id != self._cluster_id:
             raise ArchiveInUse(f"cluster {last.cluster_id} uses the archive {self._bucket.url}")
         return last
 
     async def _create(self, good: Cut, newest: Cut, now_ms: int) -> Cut:
-        """Try to create the next cut. Returns whichever has its number then."""
+        """Try to create the next cut (cluster snapshot). Return it, or the competing cut if another cluster
+        got its number first.
+        """
         cut = takeover(msgspec.structs.replace(good, number=newest.number), self._cluster_id, now_ms)
         return await try_to_create(self._bucket, cut) or cut
 
