@@ -1,7 +1,8 @@
-"""Runs long work on a disk in a process of its own, which takes nothing from the broker's event loop.
+"""Runs long disk work in a child process, so that it does not slow down the broker's event loop.
 
-The broker sends a request through the standard input of the process, and keeps that open. When it is closed,
-whatever has ended the broker, the process ends as well. The answer comes through its standard output.
+The broker sends the request through the child's standard input, and keeps that pipe open. The child exits
+when the pipe closes, so it never outlives the broker, however the broker ends. The response comes back
+through the child's standard output.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from raftlog.storage.disk import Disk
 _LENGTH_BYTES: Final = 8
 _LOWEST_PRIORITY: Final = 19
 _SESSION_PRIORITY: Final = 10
-"""A tenth of the usual share."""
+"""The nice value for the child's session, which gives it about a tenth of the normal CPU share."""
 _AUTOGROUP: Final = Path("/proc/self/autogroup")
 _AUTOGROUP_PAUSE_S: Final = 0.1
 
@@ -40,10 +41,11 @@ Work: TypeAlias = Callable[[Disk, bytes], Awaitable[bytes]]
 
 
 async def run_in_process(open_disk: Callable[[Path], Disk], root: Path, work: Work, request: bytes) -> bytes:
-    """See ``Disk.run_apart``. The process finds both callables by name, so they must be global in modules.
+    """Implement ``Disk.run_apart`` with a child process. The child imports both callables by name, so they
+    must be defined at module level.
 
     Args:
-        open_disk: opens the directory ``root`` in the process.
+        open_disk: Opens the directory ``root`` in the child process.
     """
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[bytes] = loop.create_future()
@@ -51,16 +53,16 @@ async def run_in_process(open_disk: Callable[[Path], Disk], root: Path, work: Wo
 
     def serve() -> None:
         answer = call.run()
-        with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
+        with contextlib.suppress(RuntimeError):  # The event loop has been closed in the meantime.
             loop.call_soon_threadsafe(_settle, ended, answer)
 
-    # Not a thread of a pool, because Python waits for these when it exits.
+    # Use a daemon thread and not a pool, because Python waits for pool threads when it exits.
     threading.Thread(target=serve, name="raftlog-background-process", daemon=True).start()
     try:
         data = await asyncio.shield(ended)
     except asyncio.CancelledError:
         call.kill()
-        await ended  # until then, it may still write
+        await ended  # Wait for the child to exit, because it may write files until then.
         raise
     if call.problem:
         raise RaftlogError(f"{work.__qualname__}: the process ended without an answer: {call.problem}")
@@ -85,10 +87,10 @@ def _settle(future: asyncio.Future[bytes], data: bytes) -> None:
 
 
 class _Call:
-    """One process, started and served by one thread.
+    """One child process, which a single thread starts and communicates with.
 
     Attributes:
-        problem: why there is no answer; "" if there is one.
+        problem: The reason why there is no response, or an empty string if there is one.
     """
 
     def __init__(self, arguments: list[str], request: bytes) -> None:
@@ -100,11 +102,11 @@ class _Call:
         self._is_killed = False
 
     def run(self) -> bytes:
-        """Start the process and wait until it has ended; returns what it has written."""
+        """Start the child process, wait for it to exit, and return its standard output."""
         environment = {
             **os.environ,
             "PYTHONPATH": os.pathsep.join(os.path.abspath(path) for path in sys.path),
-            "PYTHONHASHSEED": "random",  # hashes of keys must not be predictable
+            "PYTHONHASHSEED": "random",  # Hashes of record keys must not be predictable.
         }
         with self._lock:
             if self._is_killed:
@@ -115,7 +117,7 @@ class _Call:
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
                     env=environment,
-                    start_new_session=True,  # Ctrl-C is for the broker
+                    start_new_session=True,  # Keep Ctrl-C from reaching the child.
                 )
             except OSError as error:
                 self.problem = str(error)
@@ -131,7 +133,7 @@ class _Call:
         return data
 
     def kill(self) -> None:
-        """End the process at once, or do not start it."""
+        """Kill the child process, or prevent it from starting."""
         with self._lock:
             self._is_killed = True
             if self._process is not None:
@@ -142,7 +144,7 @@ class _Call:
 
 
 def main() -> None:
-    """Serve one request."""
+    """Serve one request in the child process."""
     _yield_to_others()
     root, open_disk, work = sys.argv[1:]
     size = int.from_bytes(sys.stdin.buffer.read(_LENGTH_BYTES), "big")
@@ -154,26 +156,27 @@ def main() -> None:
 
 
 def _yield_to_others() -> None:
-    """Leave the processor to the broker when it needs it.
+    """Lower this process's priority, so that the broker gets the CPU when it needs it.
 
-    Linux may first share the processor out between sessions, whatever the priorities of their processes
-    (sched(7), "The autogroup feature"). This process has a session of its own, which would get as much as the
-    broker's. The lowest priority would leave that session next to nothing while other programs keep all
-    processors busy, so that the work might never end."""
+    Linux may first divide the CPU between sessions, regardless of the priorities of their processes
+    (sched(7), "The autogroup feature"). This process has its own session, which would get the same share as
+    the broker's, so the session's priority is lowered too. It is not set to the lowest value, because the
+    work might then never finish while other programs keep all CPUs busy.
+    """
     os.nice(_LOWEST_PRIORITY)
     while True:
         try:
             _AUTOGROUP.write_text(str(_SESSION_PRIORITY))
-        except BlockingIOError:  # the system allows ten such changes a second
+        except BlockingIOError:  # Linux allows only ten such changes per second.
             time.sleep(_AUTOGROUP_PAUSE_S)
         except OSError:
-            return  # this system does not have the feature, or does not let a container use it
+            return  # This system has no autogroups, or does not let a container use them.
         else:
             return
 
 
 def _end_with_broker() -> None:
-    while os.read(sys.stdin.fileno(), 1):  # not through sys.stdin, which Python locks when it exits
+    while os.read(sys.stdin.fileno(), 1):  # Bypass sys.stdin, which Python locks when it exits.
         pass
     os._exit(1)
 

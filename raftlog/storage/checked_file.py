@@ -1,11 +1,11 @@
-"""Encoding of small files with a checksum, which are always replaced as a whole.
+"""Encodes small checksummed files, which are always replaced as a whole.
 
 Layout (big endian)::
 
     0       8         10         12       16    20
     | magic | version | reserved | length | crc | body …
 
-``length`` counts the body; ``crc`` is CRC-32C over the first 16 bytes and the body.
+``length`` is the size of the body. ``crc`` is the CRC-32C of the first 16 bytes and the body.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ T = TypeVar("T")
 
 
 def encode_checked(magic: bytes, version: int, body: Buffer) -> bytes:
-    """Encode ``body`` as a checked file, or as a checked part of a file."""
+    """Prefix ``body`` with a header and checksum. The result is a whole file, or one section of a file."""
     head = _HEAD.pack(magic, version, 0, len(body))
     return b"".join((head, _CRC.pack(crc32c(body, crc32c(head))), body))
 
 
 def checked_bytes(magic: bytes, data: Buffer, path: str) -> int:
-    """Length of the checked part at the beginning of ``data``, according to its header.
+    """Return the total length of the checksummed section at the start of ``data``, according to its header.
 
     Raises:
-        DamagedData: ``data`` does not begin with such a header.
+        DamagedData: ``data`` does not start with such a header.
     """
     if len(data) < CHECKED_HEADER_BYTES:
         raise DamagedData(f"{path}: too short with {len(data)} bytes", path=path, position=0)
@@ -47,16 +47,16 @@ def checked_bytes(magic: bytes, data: Buffer, path: str) -> int:
 
 
 def decode_checked(magic: bytes, version: int, data: Buffer, path: str, *, exact: bool = True) -> memoryview:
-    """Verify a checked file and return its body.
+    """Verify a checksummed file and return its body.
 
     Args:
-        version: the newest version that the caller can read.
-        path: named in error messages.
-        exact: refuse bytes after the body.
+        version: The newest format version that the caller can read.
+        path: The file's path, for error messages.
+        exact: If True, reject extra bytes after the body.
 
     Raises:
-        DamagedData: truncated, of another kind, or with a wrong checksum.
-        IncompatibleVersion: written by a later release.
+        DamagedData: The file is truncated, is of another kind, or has a wrong checksum.
+        IncompatibleVersion: The file was written by a later release.
     """
     size = checked_bytes(magic, data, path)
     if len(data) < size or (exact and len(data) != size):
@@ -77,9 +77,12 @@ def decode_checked(magic: bytes, version: int, data: Buffer, path: str, *, exact
 def decode_checked_as(
     kind: type[T], magic: bytes, version: int, data: Buffer, path: str, *, exact: bool = True
 ) -> T:
-    """As :func:`decode_checked`, then decode the body as msgpack of type ``kind`` (same errors)."""
+    """Verify a file with :func:`decode_checked`, and decode its body from msgpack as type ``kind``. Raises
+    the same errors as that function.
+    """
     body = decode_checked(magic, version, data, path, exact=exact)
     try:
         return msgspec.msgpack.decode(body, type=kind)
-    except msgspec.DecodeError as error:  # the checksum is right, but this release does not write such a body
+    # The checksum is correct, but this release never writes such a body.
+    except msgspec.DecodeError as error:
         raise DamagedData(f"{path}: {error}", path=path, position=0) from error

@@ -1,4 +1,6 @@
-"""Settings: what one replica is (:class:`ReplicaSpec`), and sizes and times of a broker's storage."""
+"""Storage settings: the description of one replica (:class:`ReplicaSpec`), and the size and time limits of a
+broker's storage.
+"""
 
 from __future__ import annotations
 
@@ -11,27 +13,32 @@ from raftlog.raft.types import ConfState
 
 
 class ReplicaSpec(msgspec.Struct, frozen=True, array_like=True):
-    """What a replica is: one row of the manifest. It never changes after the replica was created."""
+    """Describes one replica, as stored in the manifest. It never changes after the replica is created."""
 
     replica_id: int
     topic: str
     topic_id: bytes
     partition: int
     conf: ConfState
-    """The Raft group's first configuration (at index 0)."""
+    """The Raft group's initial configuration (at index 0)."""
     segment_bytes: int = 128 << 20
-    """A segment ends with the frame that reaches this size. All replicas of a partition have the same size,
-    so their segments hold the same entries."""
+    """A segment ends with the entry that brings it to this size. All replicas of a partition use the same
+    value, so their segments hold the same entries.
+    """
     internal: bool = False
-    """For metadata and other internal topics: the log may be truncated below its newest snapshot."""
+    """True for the metadata and other internal topics, whose logs may be truncated below their newest
+    snapshot.
+    """
     flush_interval_ms: int = 0
-    """If above 0, appends are confirmed once they are written, and a sync follows within this time. 0:
-    appends are synced before they are confirmed."""
+    """If above 0, appends are confirmed once they are written, and are synced within this time. If 0, appends
+    are synced before they are confirmed.
+    """
 
     @property
     def origin_crc(self) -> int:
-        """``prev_crc`` of the log's first entry. It differs between Raft groups, so frames of another one
-        that a disk has written into the wrong file never fit into this log, not even at its beginning."""
+        """The ``prev_crc`` of the log's first entry. It differs between Raft groups, so another group's
+        entries that a faulty disk has written to the wrong file never match this log, not even at its start.
+        """
         return int(crc32c(self.topic_id + self.partition.to_bytes(4, "big")))
 
 
@@ -40,56 +47,67 @@ class StorageConfig:
     """Settings of a broker's storage. Sizes are in bytes, times in seconds."""
 
     journal_bytes: int = 64 << 20
-    """A new journal file begins when a write would make the current one larger than this."""
+    """A new journal (WAL) file is started when a write would make the current one larger than this."""
     journal_files_max: int = 4
-    """If there are more files than this, entries that cannot be flushed yet are copied to the newest one, so
-    that the oldest can go."""
+    """If the journal (WAL) has more files than this, entries that cannot be flushed yet are copied to the
+    newest file, so that the oldest one can be removed.
+    """
     direct_bytes: int = 64 << 10
-    """Frames of at least this size are written directly to their segment, not to the journal."""
+    """Entries of at least this size are written directly to their segment, and not to the journal (WAL)."""
     cache_bytes: int = 64 << 20
-    """Recent entries of all replicas that stay in memory after they were flushed, with all that they take
-    there."""
+    """The memory budget, shared by all replicas, for caching recent entries after they have been flushed. It
+    includes the per-entry overhead.
+    """
     flush_bytes: int = 16 << 20
-    """A background flush starts when this many bytes are not flushed, or when their entries take twice as
-    much memory."""
+    """A background flush starts when this many bytes are unflushed, or when the unflushed entries use twice
+    this much memory.
+    """
     unflushed_bytes_max: int = 256 << 20
-    """No records are taken while entries that could be flushed, and are not, take more memory than this."""
+    """New records are rejected while the entries that are ready to be flushed use more memory than this."""
     flush_write_bytes: int = 4 << 20
-    """Limit of one write of the background flush."""
+    """The maximum size of one write by the background flush."""
     index_interval_bytes: int = 4096
-    """Distance between entries of the sparse index."""
+    """The distance in bytes between entries of a segment's sparse index."""
     index_checkpoint_bytes: int = 16 << 20
-    """The index file of a growing segment is written each time this much was added. Recovery scans at most
-    this much of a segment."""
+    """The active segment's index file is rewritten each time the segment has grown by this much. Recovery
+    scans at most this much of a segment.
+    """
     snapshot_bytes: int = 32 << 20
-    """A snapshot of the state machine is taken at the end of each segment, and each time this much was
-    applied since the last one. After a crash at most this much is applied again."""
+    """The state machine is snapshotted at the end of each segment, and whenever this many bytes have been
+    applied since the last snapshot. After a crash, at most this much is applied again.
+    """
     index_cache_entries: int = 64
-    """How many indexes of complete segments stay in memory."""
+    """The maximum number of indexes of sealed segments to keep in memory."""
     open_files_max: int = 512
-    """How many complete segments stay open for reading."""
+    """The maximum number of sealed segments to keep open for reading."""
     volume_bytes: int = 128 << 20
-    """Compaction begins a new volume at the end of the segment or volume with which the current one reaches
-    this size."""
+    """The target size of a volume file. Once its output reaches this size, compaction starts a new file at
+    the end of the current input segment or volume.
+    """
     volume_index_interval_bytes: int = 32 << 10
-    """Distance between entries of a volume's sparse index."""
+    """The distance in bytes between entries of a volume file's sparse index."""
     compaction_keys_bytes: int = 256 << 20
-    """Memory for the keys of one run of a compaction, 24 bytes each. More keys take several runs. The process
-    needs about as much again for everything else, and a quarter of a byte for each record."""
+    """The memory budget for keys in one pass of a compaction, at 24 bytes per key. More keys require several
+    passes. The process needs about as much again for everything else, plus a quarter of a byte per record.
+    """
     compaction_bytes_per_s: int = 32 << 20
-    """How much a compaction writes per second, or half of what it reads."""
+    """The limit on how many bytes per second a compaction writes. Bytes that it reads count half."""
     idle_sync_mark_seconds: float = 0.5
-    """After this long without a write, a SYNC_MARK record says that the last write was synced."""
+    """After this long without a write, a SYNC_MARK record is added to prove that the last write was
+    synced.
+    """
     retry_seconds: float = 0.1
     retry_seconds_max: float = 5.0
-    """How long to wait between two tries while the device is full."""
+    """The maximum backoff between retries while the device is full. ``retry_seconds`` is the initial one."""
     reserve_bytes: int = 128 << 20
-    """Reserved for what frees space (see ``disk_space``); 0: nothing is. A start after a crash needs as much
-    as a journal file and the large frames that are not flushed."""
+    """The disk space reserved for operations that free space (see ``disk_space``), or 0 for none. Starting
+    after a crash needs room for one journal (WAL) file plus the large entries that are not flushed yet.
+    """
 
     def for_device(self, device_bytes: int) -> StorageConfig:
-        """These settings for a device of this size: on a small one, journal and reserve must leave space for
-        data."""
+        """Return these settings adjusted to the device's size. On a small device, the journal (WAL) and the
+        reserve shrink to leave room for data.
+        """
         share = max(1 << 20, device_bytes // 16)
         return replace(
             self,

@@ -1,18 +1,19 @@
-"""The ``Disk`` interface: storage touches files only through it. Tests pass a simulated disk.
+"""Defines the ``Disk`` interface, through which storage accesses all files. Tests pass a simulated disk.
 
-A Disk is rooted in one broker's data directory. Paths are relative to it, with "/" between parts. Writes are
-positional. There are two ways to write: ``commit`` is for the journal, in the order of the calls and fast;
-``write`` is for background work (segments, snapshots) and may run at the same time. What was written without
-a sync survives a crash of the process, but not of the machine. The next sync of the same file covers it.
+A Disk is rooted in one broker's data directory. Paths are relative to that directory, with "/" as the
+separator. Writes are positional, and come in two kinds. ``commit`` is for the journal (WAL): it is fast, and
+runs in call order. ``write`` is for background work (segments and snapshots), and may run concurrently. Data
+written without a sync survives a process crash, but not a machine crash. The next sync of the same file makes
+it durable.
 
 Errors:
 
-- StorageFull: the device has no space. Nothing was lost, and the same call may be repeated later.
-- StorageFailed: any other failure of the device, and every failed sync, whatever its cause. The data that the
-  sync covered may be lost even if a read still returns it, and so may data that is written again at the same
-  place of the same file. ``commit`` and ``write`` each report every failure that concerns them, whatever the
-  other has reported.
-- FileNotFoundError: a path that must exist does not.
+- StorageFull: The device is out of space. Nothing was lost, and the same call may be retried later.
+- StorageFailed: Any other device failure, and every failed sync, whatever its cause. The data that the sync
+  covered may be lost even if a read still returns it, and so may data that is rewritten at the same position
+  in the same file. ``commit`` and ``write`` each report every failure that affects them, even if the other
+  has already reported it.
+- FileNotFoundError: A path that must exist does not.
 """
 
 from __future__ import annotations
@@ -24,37 +25,40 @@ from typing import Final, Protocol
 from raftlog.record.frame import Buffer
 
 PART_BYTES: Final = 128 << 10
-"""Background work gives the device as much at a time. The journal's syncs, for which producers wait, take
-longer the more other data the device has to write."""
+"""Background work writes at most this much at a time. Producers wait for the journal's (WAL's) syncs, and
+those take longer the more other data the device has queued.
+"""
 
 
 class ReadableFile(Protocol):
-    """An open file that is only read. It may be closed twice."""
+    """A file that is open for reading. Closing it twice is allowed."""
 
     @property
     def path(self) -> str:
-        """Path relative to the disk's root."""
+        """The file's path, relative to the disk's root."""
 
     def try_read(self, position: int, size: int) -> Buffer | None:
-        """The bytes if they are in the page cache, None if reading would block. Fewer bytes at the end of the
-        file."""
+        """Return the bytes if they are in the page cache, or None if reading would block. Fewer bytes are
+        returned at the end of the file.
+        """
 
     async def read(self, position: int, size: int) -> Buffer:
-        """Read up to ``size`` bytes; fewer at the end of the file."""
+        """Read up to ``size`` bytes. Fewer are returned at the end of the file."""
 
     def close(self) -> None: ...
 
 
 class DiskFile(ReadableFile, Protocol):
-    """An open file of a disk."""
+    """An open file on a :class:`Disk`."""
 
     async def read(self, position: int, size: int) -> bytes: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """One gathered write of ``buffers``, one after another, from ``position`` on. Without buffers it only
-    names a file to sync."""
+    """One vectored write of ``buffers``, starting at ``position``. A Write without buffers only names a file
+    to sync.
+    """
 
     file: DiskFile
     position: int
@@ -62,35 +66,44 @@ class Write:
 
 
 class Disk(Protocol):
-    """A broker's directory."""
+    """The file operations on one broker's data directory."""
 
     @property
     def boot_id(self) -> str:
-        """Identifies the boot of the operating system. After another one, writes that were not synced may be
-        lost. Within the same one they may be, too, if the file system was mounted again."""
+        """Identifies the current boot of the operating system. Unsynced writes may be lost after a reboot.
+        They may also be lost within the same boot if the file system was remounted.
+        """
 
     @property
     def busy_since(self) -> float | None:
-        """Loop time at which the device began with the commit that it has not finished; None: it has none. A
-        busy event loop, which hears late that a commit is done, makes no difference."""
+        """The loop time at which the device started the commit that is in flight, or None if there is none.
+        The value is accurate even if a busy event loop is slow to notice that the commit has finished.
+        """
 
     async def open(self, path: str, *, create: bool = False, allocate: int = 0) -> DiskFile:
-        """Open for reading and writing. ``create``: make the file and its folder durably if they are missing.
-        ``allocate``: reserve that many bytes, so that later syncs need not grow the file."""
+        """Open a file for reading and writing.
+
+        Args:
+            create: Durably create the file and its folder if they are missing.
+            allocate: Preallocate this many bytes, so that later syncs need not grow the file.
+        """
 
     async def commit(self, writes: Sequence[Write], *, sync: bool = True) -> None:
-        """For the journal: carry out all writes in order, then, with ``sync``, sync each file once. Calls are
-        served in order."""
+        """Perform journal (WAL) writes in order, and then, if ``sync`` is set, sync each file once. Calls are
+        served in order.
+        """
 
     def begin_commit(
         self, writes: Sequence[Write], done: Callable[[BaseException | None], None], sync: bool = True
     ) -> None:
-        """As :meth:`commit`, without a coroutine: ``done`` is called on the event loop, now or later, with
-        None or with the error that ``commit`` would raise."""
+        """Start a :meth:`commit` without a coroutine. ``done`` is called on the event loop, immediately or
+        later, with None or with the error that ``commit`` would raise.
+        """
 
     async def write(self, writes: Sequence[Write], *, sync: bool = True) -> None:
-        """For background work: carry out all writes, then, with ``sync``, sync each file. Without it, the
-        device begins to write them, too, but nobody waits for that."""
+        """Perform background writes, and then, if ``sync`` is set, sync each file. Without ``sync``,
+        write-back to the device is started but not awaited.
+        """
 
     async def truncate(self, file: DiskFile, size: int) -> None:
         """Truncate the file to ``size`` and sync it."""
@@ -100,11 +113,12 @@ class Disk(Protocol):
     async def read_file(self, path: str) -> bytes: ...
 
     async def replace_file(self, path: str, data: bytes) -> None:
-        """Replace the content of ``path`` atomically and durably (write another file, sync it, rename it,
-        sync the folder)."""
+        """Replace the content of ``path`` atomically and durably: write a temporary file, sync it, rename it,
+        and sync the folder.
+        """
 
     async def list(self, folder: str) -> list[str]:
-        """Names in the folder, sorted; [] if there is no such folder."""
+        """Return the sorted names in the folder, or an empty list if the folder does not exist."""
 
     async def exists(self, path: str) -> bool: ...
 
@@ -112,43 +126,46 @@ class Disk(Protocol):
         """Remove a file durably, if it exists."""
 
     async def remove_tree(self, folder: str) -> None:
-        """Remove a folder with its content, if it exists."""
+        """Remove a folder and its contents, if it exists."""
 
     async def rename(self, old: str, new: str) -> None:
         """Rename a file durably (the folder is synced)."""
 
     async def free_bytes(self) -> int:
-        """Bytes that can still be written."""
+        """Return how many bytes can still be written."""
 
     async def device_bytes(self) -> int:
-        """Size of the whole device."""
+        """Return the total size of the device."""
 
     async def run_apart(self, work: Callable[[Disk, bytes], Awaitable[bytes]], request: bytes) -> bytes:
-        """Have ``work(disk, request)`` done in a process of its own with the lowest priority, on a disk of
-        the same directory. That process ends when this is cancelled, and also with this process.
+        """Run ``work(disk, request)`` in a separate, lowest-priority process, with a Disk for the same
+        directory. That process ends when this call is cancelled, or when the calling process ends.
 
         Args:
-            work: a function of a module. A RaftlogError that it raises is raised here.
+            work: A module-level function. A RaftlogError that it raises is re-raised here.
         """
 
     async def recall(self, key: bytes) -> bytes:
-        """The bytes that the last process on this directory gave to :meth:`remember`. They survive the end of
-        a process and of the directory's file system, but not that of the machine. b"": nothing is known.
+        """Return the bytes that the previous process in this directory passed to :meth:`remember`, or b"" if
+        they are unknown. The bytes survive a process crash and a failure of the directory's file system, but
+        not a reboot.
 
         Args:
-            key: the directory's random id.
+            key: The directory's random id.
         """
 
     def remember(self, note: bytes) -> None:
-        """Keep these 16 bytes for :meth:`recall`, which must have been called before, in place of the last
-        ones. This neither blocks nor fails."""
+        """Store these 16 bytes for the next process to :meth:`recall`, replacing the previous ones. This
+        process must have called ``recall`` first. This method never blocks or fails.
+        """
 
     def forget(self) -> None:
-        """Nobody will have to recall anything."""
+        """Discard the bytes stored by :meth:`remember`, because the next process will not need them."""
 
     async def lock(self) -> None:
-        """Lock the directory for this process until ``close``. DataDirLocked names the process that has
-        it."""
+        """Lock the directory for this process until ``close``. If it is already locked, raise DataDirLocked,
+        which names the holder.
+        """
 
     async def close(self) -> None:
         """Wait for running operations, close files and release the lock."""

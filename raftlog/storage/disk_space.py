@@ -1,10 +1,12 @@
-"""Keeps space on the device for operations that free space.
+"""Keeps some disk space available for the operations that free space.
 
-Deleting a topic, retention and a restart need some bytes themselves: for journal records, a new manifest, a
-snapshot. So a broker refuses records while there is still space left for these. It estimates that from the
-free bytes and from what is yet to be written. An empty file, the *reserve*, keeps other programs on the
-device from using this space. The reserve is released when the device is full, and allocated again when enough
-space is free. Only then are records accepted again.
+Deleting a topic, applying retention and restarting all need to write a little: journal (WAL) records, a new
+manifest, or a snapshot. A broker therefore starts rejecting records while there is still room for these. It
+estimates the remaining space from the free bytes and the data that is waiting to be written.
+
+A preallocated file, the *reserve*, keeps other programs on the device from using that space. The reserve is
+released when the device is full, and allocated again once enough space is free. Only then does the broker
+accept records again.
 """
 
 from __future__ import annotations
@@ -19,18 +21,19 @@ from raftlog.storage.disk import Disk
 
 RESERVE_PATH: Final = "RESERVE"
 _CHECK_INTERVAL_S: Final = 5.0
-"""Other programs may fill the device or free space on it, so look regularly."""
+"""How often to check the free space, which other programs may use up or release at any time."""
 
 
 class DiskSpace:
-    """The free space of one broker's device.
+    """Monitors the free space on one broker's device, and manages the reserve file.
 
     Args:
-        unwritten_bytes: returns how many accepted bytes may not be on the device yet.
-        on_fault: called with StorageFull, and with None once there is enough space again.
+        coming: Returns how many accepted bytes may not have reached the device yet.
+        on_fault: Called with StorageFull when space runs out, and with None once there is enough again.
 
     Attributes:
-        is_nearly_full: half of the reserve is used up as well, so followers must not accept records either.
+        is_nearly_full: True if half of the reserved space is used up too, so that followers must also reject
+            records.
     """
 
     def __init__(
@@ -50,14 +53,15 @@ class DiskSpace:
         self._retry_s_max = config.retry_seconds_max
         self._has_reserve = False
         self._appended_bytes = 0
-        """Bytes that were accepted since the last check."""
+        """The number of bytes accepted since the last check."""
         self._write_was_refused = False
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     async def prepare(self) -> None:
-        """Before anything is written at a start: release the reserve if there might be too little space
-        without it."""
+        """Release the reserve file if there might otherwise be too little space to start. Call this before
+        writing anything.
+        """
         if self._reserve_bytes and await self._disk.free_bytes() < self._reserve_bytes:
             await self._disk.remove(RESERVE_PATH)
 
@@ -69,7 +73,7 @@ class DiskSpace:
             self._task = asyncio.get_running_loop().create_task(self._run(), name="raftlog-disk-space")
 
     async def stop(self) -> None:
-        """Stop checking."""
+        """Stop checking the free space."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait((self._task,))
@@ -81,8 +85,9 @@ class DiskSpace:
             self._wake.set()
 
     def check_soon(self, *, is_full: bool = False) -> None:
-        """Check soon, because something was removed or, with ``is_full``, because a write was refused. Quotas
-        may refuse writes although the system reports free space."""
+        """Schedule a check of the free space, because files were removed or (with ``is_full``) a write ran
+        out of space. A quota can reject writes even though the system reports free space.
+        """
         self._write_was_refused |= is_full
         self._wake.set()
 
@@ -102,7 +107,7 @@ class DiskSpace:
                 self._on_fault(error)
                 return
             except OSError:
-                continue  # the free space is unknown: writes will show whether there is any
+                continue  # The free space is unknown. Writes will show whether there is any.
 
     async def _check(self) -> None:
         self._appended_bytes, is_needed, self._write_was_refused = 0, self._write_was_refused, False

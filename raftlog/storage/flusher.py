@@ -1,7 +1,9 @@
-"""The background flush: writes committed entries from memory to segments, then index files and snapshots.
+"""The background flush, which writes committed entries from memory to segments, followed by index files and
+snapshots.
 
-Only the removal of old journal files waits for it, so it runs beside the journal and need not hurry. It never
-writes an entry that could still be truncated, nor one that is not durable in the journal.
+Only the removal of old journal (WAL) files waits for the flush, so it runs alongside the journal and is not
+latency-critical. It never writes an entry that could still be truncated, or one that is not yet durable in
+the journal.
 """
 
 from __future__ import annotations
@@ -25,19 +27,21 @@ from raftlog.storage.segments.segment import Segment
 from raftlog.storage.snapshot_file import snapshot_path, write_snapshot
 
 _PAUSE_S: Final = 0.001
-"""Between two parts of a write, so that the device serves the journal meanwhile. This allows 100 MB/s."""
+"""The pause between two chunks of a write, during which the device can serve the journal (WAL). It limits the
+flush to about 100 MB/s.
+"""
 _BEHIND: Final = 2
-"""Once so many times ``flush_bytes`` are not flushed, there are no pauses."""
+"""The flush stops pausing between writes once the unflushed data exceeds this multiple of ``flush_bytes``."""
 _CACHED_BYTES: Final = 112
-"""What an item of the list of flushed entries takes."""
+"""The memory that one item of the ``Flusher._cached`` queue uses."""
 
 
 class Flusher:
-    """The background flush of all replicas of a broker, in one task.
+    """Flushes committed entries from memory to segments for all replicas of a broker, in one background task.
 
     Args:
-        memory: what the entries in memory take.
-        on_fault: called with StorageFull, StorageFailed, or None once all is well again, as by the journal.
+        memory: Counts the memory that in-memory entries use.
+        on_fault: Called with StorageFull or StorageFailed, and with None once the fault has cleared.
     """
 
     def __init__(
@@ -55,16 +59,19 @@ class Flusher:
         self._on_fault = on_fault
         self._dirty: dict[int, ReplicaLog] = {}
         self._cached: deque[tuple[ReferenceType[ReplicaLog], int]] = deque()
-        """(log, index) up to which flushed entries are still in memory, oldest first."""
+        """The eviction queue, oldest first. Each (log, index) stands for flushed entries up to that index
+        that are still cached in memory.
+        """
         self.unflushed_bytes = 0
-        """Bytes of entries in memory that no segment holds yet."""
+        """The size of the entries in memory that have not been written to a segment yet."""
         self._unflushed_entries = 0
         self._unflushable_weight = 0
         self._unflushable_memory = 0
-        """What entries took after the last pass that could still be truncated."""
+        """The memory used, after the last flush pass, by entries that could still be truncated."""
         self._snapshots_wait = False
-        """Some snapshots could not be written in the last pass, because the log was not synced up to their
-        index."""
+        """True if the last flush pass could not write some snapshots, because the log was not yet synced up
+        to their index.
+        """
         self._wanted = False
         self._wake: asyncio.Future[None] | None = None
         self._closing = False
@@ -73,48 +80,50 @@ class Flusher:
         self._busy = asyncio.Lock()
 
     def start(self) -> None:
-        """Start the task, on the running loop."""
+        """Start the background task on the running event loop."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="raftlog-flusher")
 
     def on_appended(self, log: ReplicaLog, size: int, count: int) -> None:
-        """``count`` entries of ``size`` bytes were appended to the log in memory (negative: a truncation
-        removed them)."""
+        """Record that ``count`` entries with a total of ``size`` bytes were appended to the log in memory.
+        The numbers are negative if a truncation removed more than was added.
+        """
         self._dirty[log.spec.replica_id] = log
         self.unflushed_bytes += size
         self._unflushed_entries += count
 
     def on_recovered(self, log: ReplicaLog) -> None:
-        """The log was opened with the entries that no segment holds."""
+        """Register a recovered log, whose in-memory entries still have to be flushed to segments."""
         entries = log.tail.entries
         self.on_appended(log, sum(len(entry.frame) for entry in entries), len(entries))
 
     @property
     def _unflushed_memory(self) -> int:
-        """What the entries take that no segment holds yet."""
+        """The memory used by the entries that have not been written to a segment yet, including overhead."""
         return self.unflushed_bytes + ENTRY_BYTES * self._unflushed_entries
 
     @property
     def _weight(self) -> int:
-        """How much there is to flush, as ``flush_bytes`` counts it."""
+        """The amount of unflushed data, in the measure that is compared with ``flush_bytes``."""
         return max(self.unflushed_bytes, self._unflushed_memory // 2)
 
     @property
     def is_behind(self) -> bool:
-        """Whether so much waits to be written that no more records should come meanwhile.
+        """True if the flush backlog is over its limit, so the broker should stop accepting records.
 
-        What cannot be written yet does not count. Those entries are not committed, and never would be if
-        brokers waited for each other to take more. So whoever waits here waits for a disk, not for a quorum.
+        Entries that cannot be flushed yet do not count. They are uncommitted, and would never be committed if
+        the brokers all waited for each other to accept more. This backpressure therefore waits only for a
+        disk, and never for a quorum.
         """
         return self._unflushed_memory - self._unflushable_memory > self._config.unflushed_bytes_max
 
     def on_write_durable(self) -> None:
-        """The journal has synced a write: start a flush if enough has been appended since the last one."""
+        """Start a flush if one is needed. Called after each sync of the journal (WAL)."""
         enough = self._weight - self._unflushable_weight >= self._config.flush_bytes
         if enough or self.is_behind or self._snapshots_wait or self._journal.files.can_release():
             self.request_flush()
 
     def request_flush(self, log: ReplicaLog | None = None) -> None:
-        """Start a pass soon."""
+        """Schedule a flush pass, and include ``log`` in it if given."""
         if log is not None:
             self._dirty[log.spec.replica_id] = log
         self._wanted = True
@@ -122,7 +131,9 @@ class Flusher:
             self._wake.set_result(None)
 
     def forget(self, log: ReplicaLog) -> None:
-        """Stop flushing the log, because its replica was removed, or begins anew behind a snapshot."""
+        """Stop flushing the log, because its replica was removed or the log is being replaced by a
+        snapshot.
+        """
         self._dirty.pop(log.spec.replica_id, None)
         memory = log.tail
         unflushed = memory.entries[max(0, log.flushed_index + 1 - memory.first_index) :]
@@ -131,7 +142,7 @@ class Flusher:
         memory.forget()
 
     async def close(self) -> None:
-        """Let the current pass end, and begin no other."""
+        """Wait for the current flush pass to finish, and do not start another."""
         self._closing = True
         if self._wake is not None and not self._wake.done():
             self._wake.set_result(None)
@@ -139,7 +150,7 @@ class Flusher:
             await self._task
 
     async def abort(self) -> None:
-        """Stop at once, without flushing."""
+        """Stop immediately, without flushing."""
         self._closing = True
         if self._task is not None:
             self._task.cancel()
@@ -155,7 +166,7 @@ class Flusher:
                 await self._wake
                 self._wake = None
                 if not self._wanted:
-                    continue  # it ends here
+                    continue  # Woken by close(), so the loop ends.
             self._wanted = False
             try:
                 await self.flush_all()
@@ -167,7 +178,7 @@ class Flusher:
                 await asyncio.sleep(delay)
                 delay = min(2 * delay, self._config.retry_seconds_max)
                 self._wanted = True
-            except Exception as error:  # noqa: BLE001 - or unflushed entries would pile up unnoticed
+            except Exception as error:  # noqa: BLE001 - otherwise flushing would stop silently
                 self._on_fault(error if isinstance(error, RaftlogError) else StorageFailed(repr(error)))
                 return
             else:
@@ -178,7 +189,7 @@ class Flusher:
                 self._journal.copy_from_oldest_file()
 
     async def flush_all(self) -> None:
-        """Flush every log that has something to flush."""
+        """Flush every log that has unflushed entries or pending snapshots."""
         for log in list(self._dirty.values()):
             await self.flush(log)
             if log.flushed_index == log.last_index and not log.pending_snapshots:
@@ -186,10 +197,10 @@ class Flusher:
         self._unflushable_weight, self._unflushable_memory = self._weight, self._measure_unflushable()
         self._snapshots_wait = any(log.pending_snapshots for log in self._dirty.values())
         if self.is_behind:
-            self._wanted = True  # perhaps nothing is appended meanwhile that would start another pass
+            self._wanted = True  # Run again now: under backpressure, no append may come to trigger a pass.
 
     def _measure_unflushable(self) -> int:
-        """What the entries take that may still be truncated."""
+        """Return the memory used by the entries that may still be truncated."""
         size = 0
         for log in self._dirty.values():
             above = log.tail.entries[max(0, log.flushable_index + 1 - log.tail.first_index) :]
@@ -197,15 +208,16 @@ class Flusher:
         return size
 
     async def flush(self, log: ReplicaLog, *, save_index: bool = False) -> None:
-        """Write the log's committed entries to its segments and sync them, then write the snapshots that
-        waited for that.
+        """Write the log's committed entries to its segments and sync them. Then write the snapshots that were
+        waiting for those entries.
 
         Args:
-            save_index: also write the index file of the last segment, so that recovery need not scan it.
+            save_index: Also write the index file of the last segment, so that recovery need not scan it.
         """
         async with self._busy:
             if not log.removed and log.flushed_index >= log.first_index:
-                await self._seal_if_due(log, log.segment_of(log.flushed_index))  # the device was full before
+                # An earlier attempt to seal the segment may have failed on a full device.
+                await self._seal_if_due(log, log.segment_of(log.flushed_index))
             target = log.flushable_index
             while log.flushed_index < target and not log.removed:
                 await self._flush_some(log, target)
@@ -218,8 +230,11 @@ class Flusher:
                 await self._save_index(segment)
 
     async def _write_snapshots(self, log: ReplicaLog) -> None:
-        """Write the snapshots up to the flushed index. A log can begin after a snapshot at a segment's end.
-        Any other snapshot only saves time at a restart, and goes when there is a newer one."""
+        """Write the pending snapshots up to the flushed index.
+
+        A snapshot at the end of a segment is kept, because the log can later start there. Any other snapshot
+        only speeds up restarts, and is removed when there is a newer one.
+        """
         replica_id = log.spec.replica_id
         written = [index for index in sorted(log.pending_snapshots) if index <= log.flushed_index]
         for index in written:
@@ -234,7 +249,7 @@ class Flusher:
                     await self._disk.remove(snapshot_path(replica_id, index))
 
     async def finish_sealing(self, log: ReplicaLog) -> None:
-        """Write the missing index files of complete segments that recovery has found."""
+        """Write the missing index files of the full segments that recovery found."""
         for segment in log.segments:
             complete = segment.is_full and segment.append_position == segment.end_position
             if complete and not segment.sealed:
@@ -242,7 +257,7 @@ class Flusher:
                 await self._seal(log, segment)
 
     async def _flush_some(self, log: ReplicaLog, target: int) -> None:
-        """One write of the background flush: entries of one segment, of limited size."""
+        """Flush one size-limited batch of entries, all of which belong to the same segment."""
         first = log.flushed_index + 1
         segment = log.segment_of(first)
         entries = self._choose(log, segment, first, target)
@@ -263,7 +278,7 @@ class Flusher:
         self._journal.checkpoint_due(log)
 
     async def _write(self, writes: list[Write]) -> None:
-        """Write and sync, in parts that let the journal's syncs through."""
+        """Write and sync the data in small chunks, so that the journal's (WAL's) syncs are not held up."""
         part: list[Write] = []
         size = 0
         for write in writes:
@@ -275,7 +290,7 @@ class Flusher:
             part.append(write)
             size += _size(write)
         if part:
-            await self._disk.write(part)  # the sync covers all parts, which are of one file
+            await self._disk.write(part)  # This sync covers all chunks, because they go to the same file.
 
     def _choose(self, log: ReplicaLog, segment: Segment, first: int, target: int) -> list[Entry]:
         memory = log.tail
@@ -297,8 +312,9 @@ class Flusher:
             await self._seal(log, segment)
 
     async def _seal(self, log: ReplicaLog, segment: Segment) -> None:
-        """Complete a segment, which gets no more frames: truncate what a replaced large frame may have left
-        after its end, and write its index file."""
+        """Seal a full segment: write its index file, after truncating any bytes that a replaced large entry
+        left beyond its end.
+        """
         if await self._disk.file_size(segment.path) > segment.end_position:
             assert segment.file is not None
             await self._disk.truncate(segment.file, segment.end_position)
@@ -318,7 +334,7 @@ class Flusher:
     # -- what stays in memory --------------------------------------------------------------------------------
 
     def _cache(self, log: ReplicaLog, index: int) -> None:
-        """Keep flushed entries in memory until the broker's cache is full, then evict the oldest."""
+        """Add flushed entries to the broker's cache, and evict the oldest entries if the cache is full."""
         self._cached.append((ref(log), index))
         while self._cached and self.cached_bytes > self._config.cache_bytes:
             oldest, upto = self._cached.popleft()
@@ -328,13 +344,14 @@ class Flusher:
 
     @property
     def cached_bytes(self) -> int:
-        """What the flushed entries in memory take."""
+        """The memory used by entries that have been flushed but are still cached."""
         return self._memory.bytes - self._unflushed_memory + _CACHED_BYTES * len(self._cached)
 
 
 def _writes(log: ReplicaLog, segment: Segment, entries: list[Entry]) -> list[Write]:
-    """Gathered writes of the frames that are not in the file yet, in parts of limited size. Large frames are
-    there already, and separate one write from the next."""
+    """Return size-limited vectored writes for the entries that are not in the segment file yet. Large entries
+    are skipped, because they were written directly, and a new write starts after each of them.
+    """
     assert segment.file is not None
     writes: list[Write] = []
     if not segment.header_written:

@@ -1,8 +1,8 @@
 """The identity of a data directory: its cluster, broker, disk id and secret, and how to find the metadata
 group.
 
-The file ``IDENTITY`` is written when a broker joins, and again when its incarnation or the addresses it knows
-change. It holds the cluster's secret, so only its owner may read it.
+The file ``IDENTITY`` is written when a broker joins, and again whenever its incarnation (the broker's epoch)
+or the addresses that it knows change. The file holds the cluster's secret, so only its owner may read it.
 """
 
 from __future__ import annotations
@@ -21,47 +21,53 @@ _VERSION: Final = 2
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """Contents of the identity file."""
+    """The contents of a data directory's ``IDENTITY`` file."""
 
     cluster_id: str
     cluster_name: str
     broker_id: int
     disk_id: bytes
-    """16 random bytes, drawn when the directory was made. With an empty disk, a broker becomes another
-    broker."""
+    """16 random bytes, generated when the directory was initialised. A broker that comes back with an empty
+    disk gets a new disk id and counts as a different broker.
+    """
     incarnation: int
-    """Grows by one with each start of the broker."""
+    """The broker's epoch, which increases by one with each start."""
     secret: bytes
     metadata_replica: int
-    """Id of this broker's replica of the metadata group."""
+    """The id of this broker's replica of the metadata group."""
     metadata_voters: tuple[tuple[int, int], ...] = ()
-    """(broker id, replica id) of the metadata group's first configuration, learners included."""
+    """(broker id, replica id) of each member of the metadata group's initial configuration, including
+    learners.
+    """
     addresses: dict[int, tuple[int, str, int]] = {}
-    """Broker id -> (incarnation, host, port), as last heard."""
+    """The last known (incarnation, host, port) of each broker, by broker id."""
     survivors: tuple[int, ...] = ()
-    """The brokers with which the cluster continued after it had lost a majority for good
-    (``raftlog recover``); () if that never happened."""
+    """The brokers with which the cluster continued after permanently losing a majority (``raftlog recover``),
+    or with which it was restored from an archive. Empty if neither has happened.
+    """
     recovering: bool = False
-    """``raftlog recover`` has begun in this directory and has not finished: no broker may run here until it
-    has."""
+    """True while ``raftlog recover`` or a restore from an archive is unfinished in this directory. No broker
+    may run here until it has finished.
+    """
     needs_tls: bool = False
-    """The cluster took no connections without TLS when this broker last read its metadata. It counts until
-    the broker has read them again."""
+    """True if the cluster required TLS when this broker last read the metadata. The value applies until the
+    broker has read the metadata again.
+    """
     kafka_addresses: dict[int, tuple[str, int]] = {}
-    """Broker id -> (host, port) at which Kafka clients reach it, as last heard."""
+    """The last known (host, port) at which Kafka clients reach each broker, by broker id."""
 
     def __repr__(self) -> str:
-        return (  # without the secret
+        return (  # Leave out the secret.
             f"Identity(cluster_id={self.cluster_id!r}, broker_id={self.broker_id}, "
             f"incarnation={self.incarnation})"
         )
 
     def next_incarnation(self) -> Identity:
-        """The identity of the broker's next start."""
+        """Return the identity for the broker's next start, with the incarnation (epoch) increased by one."""
         return msgspec.structs.replace(self, incarnation=self.incarnation + 1)
 
     def check_recovered(self) -> None:
-        """Raise DataDirError if ``raftlog recover`` has begun in this directory and has not finished."""
+        """Raise DataDirError if ``raftlog recover`` was started in this directory and has not finished."""
         if self.recovering:
             raise DataDirError(
                 f"`raftlog recover` has not finished in broker {self.broker_id}'s directory: run it "
@@ -71,10 +77,10 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     def check(
         self, *, cluster_id: str | None = None, broker_id: int | None = None, disk_id: bytes | None = None
     ) -> None:
-        """Compare with what the caller expects; None is not compared.
+        """Check that the identity has the expected ids. Arguments that are None are not checked.
 
         Raises:
-            ForeignDataDir: the directory belongs to another cluster, broker or disk.
+            ForeignDataDir: The directory belongs to another cluster, broker or disk.
         """
         for name, expected, found in (
             ("cluster", cluster_id, self.cluster_id),
@@ -97,9 +103,8 @@ async def load_identity(disk: Disk) -> Identity:
     """Read the directory's identity.
 
     Raises:
-        DataDirError: there is none, because no broker was founded here; or ``raftlog recover`` has not
-            finished.
-        DamagedData: the file is corrupt.
+        DataDirError: The directory was never initialised, or ``raftlog recover`` has not finished in it.
+        DamagedData: The identity file is corrupt.
     """
     identity = await find_identity(disk)
     if identity is None:
@@ -109,14 +114,16 @@ async def load_identity(disk: Disk) -> Identity:
 
 
 async def find_identity(disk: Disk) -> Identity | None:
-    """The directory's identity, or None if it has none yet. DamagedData: the file is corrupt."""
+    """Return the directory's identity, or None if it has none yet. Raises DamagedData if the file is
+    corrupt.
+    """
     if not await disk.exists(IDENTITY_PATH):
         return None
     return parse_identity(await disk.read_file(IDENTITY_PATH))
 
 
 def parse_identity(data: bytes) -> Identity:
-    """Decode the identity file's bytes. DamagedData: they are corrupt."""
+    """Decode the content of an identity file. Raises DamagedData if it is corrupt."""
     return decode_checked_as(Identity, _MAGIC, _VERSION, data, IDENTITY_PATH)
 
 
@@ -124,7 +131,7 @@ async def store_identity(disk: Disk, identity: Identity) -> None:
     """Write the identity file atomically and durably.
 
     Raises:
-        ForeignDataDir: the directory belongs to another cluster, broker or disk.
+        ForeignDataDir: The directory belongs to another cluster, broker or disk.
     """
     found = await find_identity(disk)
     if found is not None:

@@ -1,12 +1,12 @@
-"""The newest entries of a log, which are in memory, without a gap up to its end.
+"""Holds the newest entries of a log in memory, without gaps up to the log's end.
 
-They are in parallel lists with one item per entry, which bisection searches. Those of numbers are arrays,
-which take a fifth of a list's memory::
+The entries are kept in parallel sequences with one item per entry, which are searched by bisection. The
+numeric ones are arrays, which use a fifth of the memory of a list::
 
       entries     [e(first) … e(last)]
-      ends        record offset after each entry            (ascending; equal where an entry is no batch)
+      ends        record offset after each entry            (ascending; unchanged by non-batch entries)
       times       greatest timestamp up to each entry       (ascending)
-      positions   place of each frame in its segment's file
+      positions   position of each entry in its segment file
 """
 
 from __future__ import annotations
@@ -21,15 +21,16 @@ from raftlog.storage.segments.index import NO_TIMESTAMP
 from raftlog.storage.segments.segment import batch_fields, is_marker
 
 _JOIN_BYTES = 16 << 10
-"""Smaller frames are joined with their neighbours before they are returned: a transport handles a few large
-buffers much faster than thousands of small ones."""
+"""Encoded entries below this size are joined with their neighbours before they are returned, because a
+transport handles a few large buffers much faster than thousands of small ones.
+"""
 
 
 class TailMemory:
-    """What the entries in memory take, of all logs of a broker.
+    """Counts the memory used by the in-memory entries of all logs of a broker.
 
     Attributes:
-        bytes: of their frames and of everything else that they consist of.
+        bytes: The size of the encoded entries plus their per-entry overhead.
     """
 
     __slots__ = ("bytes",)
@@ -39,8 +40,11 @@ class TailMemory:
 
 
 class LogTail:
-    """The entries from ``first_index`` on. ``base_offset`` and ``base_time`` describe the log before that:
-    the record offset where it ends, and its greatest timestamp. What they take is counted in ``memory``."""
+    """The in-memory entries of one log, from ``first_index`` on.
+
+    ``base_offset`` is the record offset at which the earlier part of the log ends, and ``base_time`` is that
+    part's greatest timestamp. The entries' memory use is counted in ``memory``.
+    """
 
     __slots__ = (
         "base_offset",
@@ -66,7 +70,7 @@ class LogTail:
         self.times = array("q")
         self.positions = array("q")
         self.markers: list[int] = []
-        """Indexes of the entries that are transaction markers, ascending."""
+        """The indexes of the entries that are transaction markers, in ascending order."""
 
     @property
     def last_index(self) -> int:
@@ -77,7 +81,7 @@ class LogTail:
         return self.ends[-1] if self.ends else self.base_offset
 
     def append(self, entry: Entry, position: int) -> None:
-        """Add the next entry."""
+        """Append the next entry. ``position`` is where it will be stored in its segment file."""
         entries, times = self.entries, self.times
         ensure(entry.index == self.first_index + len(entries), entry.index, self.last_index)
         last_time = times[-1] if times else self.base_time
@@ -96,7 +100,7 @@ class LogTail:
         self.positions.append(position)
 
     def truncate(self, index: int) -> int:
-        """Remove the entries from ``index`` on; returns their bytes."""
+        """Remove the entries from ``index`` on, and return their size in bytes."""
         ensure(index >= self.first_index, index, self.first_index)
         keep = index - self.first_index
         dropped = sum(len(entry.frame) for entry in self.entries[keep:])
@@ -108,7 +112,7 @@ class LogTail:
         return dropped
 
     def evict(self, index: int) -> None:
-        """Remove the entries up to ``index`` from memory (segments have them)."""
+        """Drop the entries up to ``index`` from memory. They must already be in segments."""
         count = index + 1 - self.first_index
         if count <= 0:
             return
@@ -122,21 +126,25 @@ class LogTail:
         del self.markers[: bisect_right(self.markers, index)]
 
     def forget(self) -> None:
-        """The log is gone, or has another tail from now on. Who reads this one may finish."""
+        """Stop counting these entries in the broker's memory use, because the log was removed or reset. Reads
+        that are in progress can still finish.
+        """
         self.memory.bytes -= sum(len(entry.frame) + ENTRY_BYTES for entry in self.entries)
         self.memory = TailMemory()
 
     def at(self, index: int) -> Entry:
-        """The entry at ``index``."""
+        """Return the entry at ``index``."""
         ensure(index >= self.first_index, index, self.first_index)
         return self.entries[index - self.first_index]
 
     def position_of(self, index: int) -> int:
-        """Position of the entry's frame in its segment's file."""
+        """Return the position of the entry at ``index`` in its segment file."""
         return self.positions[index - self.first_index]
 
     def slice(self, lo: int, hi: int, bytes_max: int) -> list[Entry]:
-        """Entries [lo, hi), at least one, of at most ``bytes_max`` bytes otherwise."""
+        """Return the entries [lo, hi), limited to ``bytes_max`` bytes. The first entry is returned even if it
+        is larger.
+        """
         found: list[Entry] = []
         size = 0
         for entry in self.entries[lo - self.first_index : hi - self.first_index]:
@@ -147,8 +155,11 @@ class LogTail:
         return found
 
     def frames(self, offset: int, limit_index: int, bytes_max: int) -> list[Buffer]:
-        """Frames from the batch that contains ``offset`` on; see ReplicaLog.try_read."""
-        slot = bisect_right(self.ends, offset)  # the first that ends above the offset: a batch
+        """Return the encoded entries, starting with the batch that contains ``offset``. See
+        ``ReplicaLog.try_read``.
+        """
+        # The first entry that ends above the offset is always a batch.
+        slot = bisect_right(self.ends, offset)
         stop = min(len(self.entries), limit_index + 1 - self.first_index)
         found: list[Buffer] = []
         size = 0
@@ -160,21 +171,23 @@ class LogTail:
         return join_small(found)
 
     def term_before(self, offset: int) -> int:
-        """Term of the last record below ``offset``, which is above ``base_offset``."""
+        """Return the term of the last record below ``offset``, which must be above ``base_offset``."""
         return self.entries[bisect_left(self.ends, offset)].term
 
     def batch_at(self, offset: int) -> Entry:
-        """The batch that contains the record, which must be in memory."""
+        """Return the batch that contains the record at ``offset``, which must be in memory."""
         return self.entries[bisect_right(self.ends, offset)]
 
     def find_time(self, timestamp_ms: int) -> Entry | None:
-        """The first batch whose timestamps reach ``timestamp_ms``, which must be above ``base_time``."""
+        """Return the first batch with a timestamp of at least ``timestamp_ms``, or None. ``timestamp_ms``
+        must be above ``base_time``.
+        """
         slot = bisect_left(self.times, timestamp_ms)
         return self.entries[slot] if slot < len(self.entries) else None
 
 
 def join_small(frames: list[Buffer]) -> list[Buffer]:
-    """Join runs of small frames into one buffer each."""
+    """Join each run of consecutive small buffers into one buffer."""
     if len(frames) < 2:
         return frames
     joined: list[Buffer] = []

@@ -1,6 +1,6 @@
-"""The manifest: the list of replicas that were created in a data directory, always synced.
+"""The manifest: a file that lists the replicas created in a data directory. Every update is synced.
 
-A replica that is in the manifest but has no data is *lost*: its term and vote are forgotten, so it must never
+A replica that is in the manifest but has no data is *lost*. Its term and vote are forgotten, so it must never
 vote under that id again.
 """
 
@@ -21,50 +21,61 @@ _VERSION: Final = 1
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True):
-    """Contents of the manifest file."""
+    """The contents of a data directory's ``MANIFEST`` file."""
 
     disk_id: bytes
     replicas: tuple[ReplicaSpec, ...] = ()
     journal_sequence: int = 0
-    """When the manifest was written, the journal had a durable file of this sequence number. If the newest
-    one that is found is older, the journal's end is missing."""
+    """The sequence number of the newest durable journal (WAL) file when the manifest was written. If recovery
+    finds only older files, the end of the journal is missing.
+    """
     clean: bool = False
     """True from a clean stop until the next start."""
     boot_id: str = ""
-    """The boot of the operating system during which the manifest was written."""
+    """The operating system's boot id at the time when the manifest was written."""
     amnesiac: tuple[int, ...] = ()
-    """Replicas that may have lost entries which they had acknowledged after writing and before syncing them,
-    because the machine, the file system or a sync failed. Each stays in this list until it has caught up with
-    a leader."""
+    """The ids of the replicas that may have lost entries which they acknowledged before syncing, because the
+    machine, the file system or a sync failed. A replica stays in this list until it has caught up with a
+    leader.
+    """
     metadata_index: int = 0
-    """Index of the metadata by which a replica was last removed. Older metadata may still name that replica,
-    which must not be created again under its id."""
+    """The metadata log index at which a replica was last removed from this directory. Older metadata may
+    still list that replica, but it must not be recreated under the same id.
+    """
     has_sound: bool = False
-    """An earlier build had written the file SOUND. If it is gone, a sync has failed since."""
+    """True if an earlier build wrote the marker file ``SOUND``. If that file is gone, a sync has failed
+    since.
+    """
     is_noted: bool = False
-    """The broker notes in memory what it has confirmed (:mod:`raftlog.storage.journal.confirmed`). False: an
-    earlier build ran here last."""
+    """True if the broker records its confirmed journal positions in shared memory
+    (:mod:`raftlog.storage.journal.confirmed`). False if an earlier build was the last to run here.
+    """
     doubtful: tuple[int, ...] = ()
-    """Those of ``amnesiac`` that lack nothing unless the end of a journal, which was dropped, had rotted."""
+    """The replicas in ``amnesiac`` that are only in doubt: they lost nothing unless the dropped end of the
+    journal (WAL) had been synced and was corrupted afterwards.
+    """
     journal_end: int = 0
-    """After a clean stop: the position at which the journal ends. 0: not known."""
+    """The position at which the journal (WAL) ended at a clean stop, or 0 if unknown."""
     dropped_end: int = 0
-    """The start that is under way drops a doubtful end of the journal, up to which it had been synced. If it
-    is interrupted, the next one finds a journal that is shorter than what was confirmed."""
+    """Set while a start is dropping an in-doubt end of the journal (WAL): the position up to which the
+    journal had been synced. If that start is interrupted, this tells the next one why the journal is shorter
+    than what was confirmed.
+    """
 
     def rebooted(self, boot_id: str) -> bool:
-        """Whether the system has been restarted since, without a clean stop of the broker. Then writes that
-        were not synced may be lost."""
+        """Return whether the machine has rebooted without a clean stop of the broker. If so, unsynced writes
+        may be lost.
+        """
         return not self.clean and self.boot_id != boot_id
 
     @property
     def loose(self) -> set[int]:
-        """Ids of the replicas that confirm entries before these are synced."""
+        """The ids of the replicas that confirm entries before syncing them."""
         return {spec.replica_id for spec in self.replicas if spec.flush_interval_ms}
 
 
 async def load_manifest(disk: Disk) -> Manifest | None:
-    """Read the manifest, None if there is none yet. DamagedData: it is corrupt."""
+    """Read the manifest, or return None if there is none yet. Raises DamagedData if it is corrupt."""
     if not await disk.exists(MANIFEST_PATH):
         return None
     return decode_checked_as(Manifest, _MAGIC, _VERSION, await disk.read_file(MANIFEST_PATH), MANIFEST_PATH)

@@ -1,6 +1,6 @@
-"""Reads the data directory of a stopped broker and changes nothing in it.
+"""Reads the data directory of a stopped broker, without changing anything in it.
 
-``raftlog recover`` uses this to see what a directory holds before it does anything that cannot be undone.
+``raftlog recover`` uses this to inspect a directory before it does anything irreversible.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ _READ_BYTES = 4 << 20
 
 @dataclass(slots=True)
 class OfflineStore:
-    """What one directory holds.
+    """The contents of a stopped broker's data directory.
 
     Attributes:
-        identity: its cluster, broker and disk.
-        replicas: the replicas that can run, by id.
-        unusable: lost and damaged replicas, by id, and what is wrong with each.
-        amnesiac: ids of replicas that may lack entries at the end of their log (see
+        identity: The directory's cluster, broker and disk ids.
+        replicas: The replicas that are able to run, by id.
+        unusable: The spec of each lost or damaged replica, with a description of the problem, by id.
+        amnesiac: The ids of the replicas that may lack entries at the end of their logs (see
             :mod:`raftlog.storage.recovery.lost_writes`).
     """
 
@@ -44,16 +44,16 @@ class OfflineStore:
 
 
 async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineStore:
-    """Read a directory, which the caller has locked.
+    """Read a data directory, which the caller must have locked.
 
     Args:
-        disk: rooted at the broker's directory.
-        metadata_only: leave out the replicas of partitions.
+        disk: A Disk rooted at the broker's directory.
+        metadata_only: If True, read only the replica of the metadata group.
 
     Raises:
-        DataDirError: the directory has no identity.
-        ForeignDataDir: its files belong to another disk.
-        DamagedData: identity, manifest or journal are corrupt.
+        DataDirError: The directory has no identity.
+        ForeignDataDir: The directory's files belong to another disk.
+        DamagedData: The identity, the manifest or the journal is corrupt.
     """
     identity = await find_identity(disk)
     if identity is None:
@@ -74,11 +74,11 @@ async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineSto
 
 
 async def entries_above(disk: Disk, replica: RecoveredReplica, index: int) -> AsyncIterator[Entry]:
-    """The entries of a replica's log above ``index`` in order, uncommitted ones included. The log must begin
+    """Yield a replica's log entries above ``index`` in order, including uncommitted ones. The log must start
     at or below ``index + 1``.
 
     Raises:
-        DamagedData: a frame is corrupt.
+        DamagedData: An entry is corrupt.
     """
     reader = SegmentReader(disk, StorageConfig(), _ignore)
     for segment in replica.segments:
@@ -95,4 +95,4 @@ async def entries_above(disk: Disk, replica: RecoveredReplica, index: int) -> As
 
 
 def _ignore(segment: Segment) -> None:
-    """Called for damage, which is raised as well: nothing is repaired here."""
+    """Ignore a damage report. The reader also raises an error, and nothing is repaired offline."""

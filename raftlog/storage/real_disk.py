@@ -1,11 +1,13 @@
-"""The ``Disk`` of production: a directory of a local file system.
+"""The production ``Disk``: a directory on a local file system.
 
-Writes of the journal: the event loop's own thread carries out the short ones, because handing them to another
-thread and back takes as long, and much longer on a busy machine. A synced write is short if it is small, and
-one without a sync unless it is huge, because the system only copies it. Others, and all while they take long,
-go in order to a thread of their own, and the loop continues meanwhile. If one concerns several files, helpers
-of that thread sync them together. A small pool of threads serves background writes, reads that block, and
-operations on names.
+Short journal (WAL) writes run directly on the event loop's thread, because handing them to another thread and
+back takes as long as the write, and much longer on a busy machine. A synced write counts as short if it is
+small. An unsynced write counts as short unless it is huge, because the kernel only copies it.
+
+Other journal writes go, in order, to a dedicated thread while the event loop continues. So do short writes
+while the device is slow. If a write touches several files, helper threads sync them concurrently.
+
+A small thread pool handles background writes, blocking reads, and directory operations.
 """
 
 from __future__ import annotations
@@ -40,36 +42,42 @@ T = TypeVar("T")
 
 _POOL_THREADS: Final = 4
 _SYNC_THREADS: Final = 16
-"""So many files of a journal write are synced at the same time, besides the first."""
+"""The number of additional files that one journal (WAL) write can sync concurrently with the first."""
 _NOWAIT: Final[int] = getattr(os, "RWF_NOWAIT", 0)
 _BOOT_ID_PATH: Final = Path("/proc/sys/kernel/random/boot_id")
 _SMALL_BYTES: Final = 32 << 10
-"""Journal writes of one file that are synced count as short up to this size."""
+"""A synced journal (WAL) write to a single file counts as short, and may run on the event loop, up to this
+size.
+"""
 _COPIED_BYTES: Final = 2 << 20
-"""The same of those without a sync."""
+"""An unsynced journal (WAL) write counts as short, and may run on the event loop, up to this size."""
 _WRITE_BACK_BYTES: Final = 4 << 20
-"""When so much was written without a sync, the device is to take it."""
+"""Write-back to the device is started once this much has been written without a sync."""
 _QUICK_S: Final = 0.005, 0.001
-"""The event loop carries out short journal writes while they take less than this on average: those without a
-sync, and those with one."""
+"""Short journal (WAL) writes run on the event loop only while their average duration is below these limits.
+The first is for unsynced writes, and the second for synced ones.
+"""
 _AVERAGE_SHARE: Final = 0.125
-"""Weight of the newest measurement in the average."""
+"""The weight of the newest measurement in the moving average of write durations."""
 
 
 class _WritePath(IntEnum):
-    """Which kind of writes a file descriptor is for."""
+    """The kind of writes for which a file descriptor is used."""
 
     JOURNAL = 0
     BACKGROUND = 1
 
 
 class RealFile:
-    """An open file. Its descriptors are closed only after the operations that use them: closed earlier, their
-    numbers could be reused, and the operations would hit another file.
+    """An open file of a :class:`RealDisk`.
 
-    Linux reports a failed write-back once to each open file description (errseq_t), whoever wrote the data.
-    So the journal and background writes each use a descriptor of their own, opened before the first write.
-    With a shared one, a sync could succeed after the other's sync had received the error about the same data.
+    Its descriptors are closed only after all operations that use them have finished. Otherwise their numbers
+    could be reused, and those operations would hit another file.
+
+    Linux reports a failed write-back once per open file description (errseq_t), regardless of which one wrote
+    the data. Journal writes and background writes therefore each use their own descriptor, opened before
+    their first write. With a shared descriptor, one side's sync could succeed because the other side's sync
+    had already consumed the error about the same data.
     """
 
     __slots__ = ("_closed", "_full_path", "_path", "_pool", "_users", "_writers", "fd")
@@ -79,7 +87,9 @@ class RealFile:
         self._path = path
         self.fd = fd
         self._writers = [-1, -1]
-        """Descriptors by :class:`_WritePath`; the first to write uses ``fd``."""
+        """The descriptor for each :class:`_WritePath`, or -1 if not open yet. Whichever kind writes first
+        uses ``fd``.
+        """
         self._pool = pool
         self._users = 0
         self._closed = False
@@ -89,7 +99,9 @@ class RealFile:
         return self._path
 
     def writer(self, lane: _WritePath) -> int:
-        """The descriptor for this kind of writes (on the loop's thread)."""
+        """Return the descriptor for this kind of write, opening it if necessary. Call this on the event
+        loop's thread.
+        """
         fd = self._writers[lane]
         if fd < 0:
             self._check_open()
@@ -106,12 +118,12 @@ class RealFile:
             raise StorageFailed(f"{self._path} is closed")
 
     def acquire(self) -> None:
-        """An operation begins to use the file (on the loop's thread)."""
+        """Keep the file open for an operation until :meth:`release`. Call this on the event loop's thread."""
         self._check_open()
         self._users += 1
 
     def release(self) -> None:
-        """An operation has ended."""
+        """End an operation on the file, and complete a pending close if it was the last one."""
         self._users -= 1
         if self._closed and self._users == 0:
             self._close_all()
@@ -135,11 +147,12 @@ class RealFile:
         except BlockingIOError:
             return None
         except OSError as error:
-            if error.errno == errno.EOPNOTSUPP:  # the file system does not support the flag: read in a thread
+            # The file system does not support RWF_NOWAIT, so the caller has to read in a thread.
+            if error.errno == errno.EOPNOTSUPP:
                 return None
             raise system_calls.storage_error(error, self._path) from error
         if count < size and position + count < os.fstat(self.fd).st_size:
-            return None  # only the beginning is in the page cache
+            return None  # Only the first part of the range is in the page cache.
         return memoryview(buffer).toreadonly()[:count]
 
     async def read(self, position: int, size: int) -> bytes:
@@ -147,13 +160,13 @@ class RealFile:
 
 
 class RealDisk:
-    """The Disk over a directory of a local file system.
+    """A Disk backed by a directory on a local file system.
 
     Args:
-        root: the directory, which is made if it is missing.
+        root: The directory, which is created if it is missing.
 
     Raises:
-        DataDirError: it cannot be made, or is not writable.
+        DataDirError: The directory cannot be created, or is not writable.
     """
 
     def __init__(self, root: Path) -> None:
@@ -167,11 +180,15 @@ class RealDisk:
         self._queue: SimpleQueue[_Commit | None] = SimpleQueue()
         self._writer: threading.Thread | None = None
         self._handed_over = 0
-        """Journal writes that the thread has not finished yet."""
+        """The number of journal (WAL) writes that the writer thread has not finished yet."""
         self._average_s = [0.0, 0.0]
-        """Average duration of short journal writes: of those without a sync, and with one."""
+        """The moving average duration of short journal (WAL) writes: first unsynced ones, then synced
+        ones.
+        """
         self._copied: list[_Commit] = []
-        """Journal writes without a sync that the device has not begun to take. Their files are in use."""
+        """The unsynced journal (WAL) writes whose write-back has not been started. Their files are held
+        open.
+        """
         self.busy_since: float | None = None
         self._pool = ThreadPoolExecutor(_POOL_THREADS, thread_name_prefix="raftlog-disk")
         self._helpers = ThreadPoolExecutor(_SYNC_THREADS, thread_name_prefix="raftlog-sync")
@@ -180,7 +197,7 @@ class RealDisk:
         self.boot_id: Final = _boot_id()
         self._note: VolatileNote | None = None
         self.syncs: Final = Latency()
-        """Latencies of the journal's synced writes."""
+        """The latencies of synced journal (WAL) writes."""
 
     async def _run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         ensure(not kwargs)
@@ -227,7 +244,7 @@ class RealDisk:
         self._queue.put(commit)
 
     def _returned(self, commit: _Commit) -> None:
-        """The thread has finished a journal write."""
+        """Handle a journal write that the writer thread has finished."""
         self._handed_over -= 1
         self._finish(commit)
 
@@ -250,8 +267,9 @@ class RealDisk:
             self._write_back(is_synced=commit.sync)
 
     def _write_back(self, *, is_synced: bool) -> None:
-        """Have the device take what was written without a sync, so that the next one finds little to do;
-        ``is_synced``: it has just come."""
+        """Start write-back of unsynced data once enough has accumulated, so that the next sync has little to
+        do. If ``is_synced`` is set, a sync has just covered the data, so only release its files.
+        """
         copied = self._copied
         if not is_synced and sum([commit.size for commit in copied]) < _WRITE_BACK_BYTES:
             return
@@ -374,11 +392,11 @@ class _Commit:
         self.error: BaseException | None = None
 
     def carry_out(self, helpers: ThreadPoolExecutor | None = None) -> None:
-        """Write and sync, on whichever thread this is called."""
+        """Perform the write and the sync on the calling thread."""
         began = time.perf_counter()
         try:
             system_calls.write_all(self.writes, self.fds, self.sync, helpers)
-        except BaseException as caught:  # noqa: BLE001 - whoever waits must get any error
+        except BaseException as caught:  # noqa: BLE001 - every error must reach the waiter
             self.error = caught
         self.took_s = time.perf_counter() - began
 
@@ -401,7 +419,7 @@ def _serve_commits(
     helpers: ThreadPoolExecutor,
 ) -> None:
     while (commit := queue.get()) is not None:
-        disk.busy_since = time.monotonic()  # the clock of event loops
+        disk.busy_since = time.monotonic()  # This is the same clock that event loops use.
         commit.carry_out(helpers)
         disk.busy_since = None
         with contextlib.suppress(RuntimeError):  # the loop was closed during the write
@@ -421,7 +439,7 @@ async def _in_thread(
 
 
 def _acquire(writes: Sequence[Write]) -> tuple[list[RealFile], list[int]]:
-    """Mark the files of these writes as in use; returns them and their descriptors for the journal."""
+    """Mark the files of these writes as in use, and return them together with their journal descriptors."""
     files = [_real(write.file) for write in writes]
     fds = [file.writer(_WritePath.JOURNAL) for file in files]
     for file in files:
@@ -440,8 +458,9 @@ def _real(file: DiskFile) -> RealFile:
 
 
 def _boot_id() -> str:
-    """Linux has an id for each boot. No other system has a reliable one, so there each process counts as the
-    first of a new boot."""
+    """Return Linux's id of the current boot. Other systems have no reliable one, so there each process gets a
+    random id, as if the machine had rebooted.
+    """
     try:
         return _BOOT_ID_PATH.read_text(encoding="ascii").strip()
     except OSError:

@@ -1,8 +1,8 @@
-"""Removes large files without holding up the syncs of others.
+"""Removes large files without delaying the syncs of other files.
 
-A file system that tells the device about every block that it frees (the mount option ``discard``, usual in
-images for clouds) takes 50 ms for a file of 128 MB on some devices, and every sync waits for it. So a file
-loses its name at once, and its space little by little.
+With the mount option ``discard``, which is common in cloud images, the file system notifies the device of
+every block that it frees. On some devices that takes 50 ms for a 128 MB file, and every sync has to wait. A
+file is therefore unlinked immediately, but its space is freed in small steps.
 """
 
 from __future__ import annotations
@@ -18,17 +18,19 @@ from raftlog.portable_calls import is_open_once
 
 STEP_BYTES: Final = 1 << 20
 _PAUSES: Final = 2
-"""Pauses are so many times as long as the steps. Where steps are quick, so is the whole."""
+"""The pause after each truncation step is this multiple of the step's duration, so removal is fast on a fast
+device.
+"""
 
 
 def remove_file(path: Path, is_urgent: Callable[[], bool]) -> None:
-    """Remove a file.
+    """Remove a file, freeing its space gradually if it is large.
 
     Args:
-        is_urgent: whether to free the rest of its space at once.
+        is_urgent: Returns True if the remaining space should be freed at once.
 
     Raises:
-        FileNotFoundError: there is none.
+        FileNotFoundError: The file does not exist.
     """
     if path.lstat().st_size <= STEP_BYTES:
         path.unlink()
@@ -37,15 +39,16 @@ def remove_file(path: Path, is_urgent: Callable[[], bool]) -> None:
     try:
         path.unlink()
         if _is_unused(fd):
-            with contextlib.suppress(OSError):  # what is left is freed when the file is closed
+            with contextlib.suppress(OSError):  # Any remaining space is freed when the file is closed.
                 _free_in_steps(fd, is_urgent)
     finally:
         os.close(fd)
 
 
 def _is_unused(fd: int) -> bool:
-    """Whether nobody else can read the file: under another name, as in a backup of hard links, or because it
-    is open, for a read that has begun before."""
+    """Return whether the file is safe to truncate: it has no other name (as in a hard-link backup), and no
+    earlier reader still has it open.
+    """
     return not os.fstat(fd).st_nlink and is_open_once(fd)
 
 
@@ -55,5 +58,5 @@ def _free_in_steps(fd: int, is_urgent: Callable[[], bool]) -> None:
         began = time.perf_counter()
         size -= STEP_BYTES
         os.ftruncate(fd, size)
-        os.fsync(fd)  # or the file system would collect the steps
+        os.fsync(fd)  # Without this, the file system would merge the steps into one large discard.
         time.sleep(_PAUSES * (time.perf_counter() - began))

@@ -1,5 +1,5 @@
-"""One replica's log: newest entries in memory, the rest in segments. Records below it are in volumes, if the
-topic is compacted.
+"""One replica's log, with the newest entries in memory and the rest in segments. For a compacted or archived
+topic, the records before the log's start are in volume files.
 
 ::
 
@@ -8,9 +8,9 @@ topic is compacted.
                     |-------------- tail (in memory) -------------------------------|
                               |------------- only the journal has these ------------|
 
-``flushed_index`` <= min(``committed``, ``durable_index``): only entries that can no longer be truncated are
-written to segments. So segments are never truncated, and recovery trusts them up to the flushed index of the
-last checkpoint.
+The invariant is ``flushed_index`` <= min(``committed``, ``durable_index``): only entries that can no longer
+be truncated are written to segments. Segments are therefore never truncated, and recovery trusts them up to
+the flushed index of the last checkpoint.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ _base_offset = attrgetter("base_offset")
 
 @dataclass(frozen=True, slots=True)
 class RecoveredLogState:
-    """What recovery found, as the Raft core needs it and under the core's names."""
+    """The log state that recovery found, in the form and with the field names that the Raft core uses."""
 
     hard_state: HardState
     confs: tuple[tuple[int, ConfState], ...]
@@ -65,15 +65,19 @@ class RecoveredLogState:
     """All entries above the flushed index."""
     last_crc: int
     last_leader_time_ms: int
-    """Time of the last entry; if the log is empty after a snapshot, of the last entry before that."""
+    """The leader time of the last entry. If the log is empty after a snapshot, this is the time of the
+    snapshot's last entry.
+    """
 
 
 ConfirmInstall: TypeAlias = Callable[[], bool]
-"""Returns whether a snapshot is still to replace the log; called once all earlier appends are durable."""
+"""A callback that returns whether a snapshot should still replace the log. It is called once all earlier
+appends are durable.
+"""
 
 
 class ReplicaLog:
-    """The log of one replica, made by the store: for a new replica, or by recovery."""
+    """The log of one replica. The store creates it for a new replica or during recovery."""
 
     __slots__ = (
         "__weakref__",
@@ -121,44 +125,58 @@ class ReplicaLog:
         self.spec = spec
         self.config = config
         self.recovered = replace(recovered, tail=())
-        """What recovery found, without the entries: they are in ``tail``, and removed from there in time."""
+        """The state that recovery found, without its entries. Those are moved to ``tail``, from which they
+        can be evicted.
+        """
         self.snapshot: LogSnapshot | None = None
         """The newest snapshot that recovery could read."""
         self.snapshots: list[int] = []
-        """Indexes of the durable snapshots, ascending."""
+        """The indexes of the durable snapshots, in ascending order."""
         self.bytes_since_snapshot = 0
-        """Bytes of the entries applied since the newest snapshot."""
+        """The total size of the entries applied since the newest snapshot."""
         self.pending_snapshots: dict[int, LogSnapshot] = {}
         self.segments = segments
         self.flushed = flushed
-        """What the segments hold durably. Its ``hard_state`` is not kept up to date."""
+        """The last entry that is durable in the segments. Its ``hard_state`` field is not kept up to date."""
         self.hard_state = recovered.hard_state
-        """As written in the journal's last write."""
+        """The term, vote and commit index as last written to the journal (WAL)."""
         self.confs = list(recovered.confs)
-        """(index, configuration), oldest first, uncommitted ones included."""
+        """(index, configuration) of each Raft configuration, oldest first, including uncommitted ones."""
         self.committed = flushed.index
         self.durable_index = recovered.last_index
         self.volumes = volumes
         self.removed = False
         self.amnesiac = False
-        """Acknowledged entries may be missing at the log's end, until :meth:`clear_amnesia` is called."""
+        """True if acknowledged entries may be missing from the end of the log. Cleared by
+        :meth:`clear_amnesia`.
+        """
         self.is_doubtful = False
-        """With ``amnesiac``: nothing is missing unless synced data were damaged."""
+        """Qualifies ``amnesiac``. If True, the replica is only in doubt: nothing is missing unless synced
+        data was corrupted.
+        """
         last = segments[-1]
         base_time = max(segment.max_timestamp for segment in segments)
         self.tail = LogTail(memory, flushed.index + 1, last.end_offset, base_time)
         self.on_evicted: Callable[[int], None] = _ignore
-        """Called when the entries up to an index have left the memory. Who has them too lets them go."""
+        """Called with an index when the entries up to it have been evicted from memory, so that other holders
+        of these entries can release them too.
+        """
         self._reader = reader
         self._memory = memory
         self._owner = owner
         self._pending: deque[tuple[int, int]] = deque()
-        """(first, last index) of each append that is not durable yet; (0, 0) for one without entries."""
+        """(first index, last index) of each append that is not durable yet, or (0, 0) for an append without
+        entries.
+        """
         self._direct: dict[int, FrameLocation] = {}
         self._direct_barrier = 0
-        """How many of the oldest pending appends must become durable until the last truncation is durable."""
+        """The number of pending appends that must become durable before the last truncation is durable. Until
+        then, large entries are not written directly to segments.
+        """
         self._truncated: list[Segment] = []
-        """Segments removed by that truncation. The journal may still be writing to their files."""
+        """The segments that a not yet durable truncation removed. They stay open, because the journal may
+        still be writing to their files.
+        """
         for entry in recovered.tail:
             self._append_entry(entry)
 
@@ -166,34 +184,35 @@ class ReplicaLog:
 
     @property
     def prev_term(self) -> int:
-        """Term of the entry before ``first_index``."""
+        """The term of the entry before ``first_index``."""
         return self.segments[0].prev_term
 
     @property
     def prev_crc(self) -> int:
-        """crc of the entry before ``first_index``."""
+        """The CRC of the entry before ``first_index``."""
         return self.segments[0].prev_crc
 
     @property
     def last_crc(self) -> int:
-        """crc of the last entry, at recovery."""
+        """The CRC of the log's last entry at the time of recovery."""
         return self.recovered.last_crc
 
     @property
     def last_leader_time_ms(self) -> int:
-        """leader_time_ms of the last entry, at recovery."""
+        """The leader time of the log's last entry at the time of recovery."""
         return self.recovered.last_leader_time_ms
 
     def conf_at(self, index: int) -> ConfState:
-        """The configuration in force at ``index``, which must not be below the newest snapshot that recovery
-        found."""
+        """Return the configuration in effect at ``index``, which must not be below the newest snapshot that
+        recovery found.
+        """
         return next(conf for start, conf in reversed(self.confs) if start <= index)
 
     # -- numbers ---------------------------------------------------------------------------------------------
 
     @property
     def first_index(self) -> int:
-        """Index of the first entry in the log, or of the next one if the log is empty."""
+        """The index of the first entry in the log, or of the next entry if the log is empty."""
         return self.segments[0].base_index
 
     @property
@@ -202,17 +221,17 @@ class ReplicaLog:
 
     @property
     def start_offset(self) -> int:
-        """Record offset of the first record in the log."""
+        """The offset of the first record in the log."""
         return self.segments[0].base_offset
 
     @property
     def end_offset(self) -> int:
-        """Record offset of the next record; uncommitted ones count."""
+        """The offset that the next record will get, counting uncommitted records."""
         return self.tail.end_offset
 
     @property
     def size_bytes(self) -> int:
-        """Bytes on disk once all of the log is flushed, volumes included."""
+        """The log's size on disk once it is fully flushed, including its volume files."""
         return self.volumes.size_bytes + sum(segment.append_position for segment in self.segments)
 
     @property
@@ -226,15 +245,18 @@ class ReplicaLog:
 
     @property
     def bytes_to_read_again(self) -> int:
-        """What a start would have to read of this log: entries that are only in the journal, and the part of
-        the growing segment that its index file does not cover."""
+        """The number of bytes of this log that a restart would have to read: the entries that are only in the
+        journal (WAL), plus the part of the active segment that its index file does not cover.
+        """
         tail, first = self.tail, self.flushed_index + 1 - self.tail.first_index
         entries = sum(len(entry.frame) for entry in tail.entries[max(first, 0) :])
         segment = self.segments[-1] if self.segments else None
         return entries + (0 if segment is None else segment.end_position - segment.index_saved_position)
 
     def set_committed(self, index: int) -> None:
-        """Entries up to ``index`` are committed: from now on they may be flushed, and are never truncated."""
+        """Mark the entries up to ``index`` as committed. From now on they may be flushed, and are never
+        truncated.
+        """
         if index > self.committed:
             ensure(index <= self.tail.last_index, index, self.last_index)
             self.committed = index
@@ -242,11 +264,12 @@ class ReplicaLog:
     # -- append (called by the store) ------------------------------------------------------------------------
 
     def append(self, entries: tuple[Entry, ...]) -> tuple[int, dict[int, Segment] | None]:
-        """Append entries in memory and assign each a position in a segment.
+        """Append entries in memory, and assign each a position in a segment.
 
         Returns:
-            Bytes removed by truncation, and the large entries (by index) that the journal must write to their
-            segments itself; None if there are none.
+            The number of bytes removed by truncation, and a mapping from the index of each large entry to the
+            segment to which the journal must write it directly. The mapping is None if there are no large
+            entries.
         """
         if not entries:
             self._pending.append((0, 0))
@@ -255,8 +278,9 @@ class ReplicaLog:
         dropped = 0
         if first < end:
             dropped = self._truncate(first)
-            # Large frames might overwrite bytes of truncated entries, which a crash would bring back until
-            # this append is durable. Until then, write all frames to the journal.
+            # A direct write of a large entry could overwrite the bytes of truncated entries, which a crash
+            # would bring back as long as this append is not durable. Until then, write all entries to the
+            # journal.
             self._direct_barrier = len(self._pending) + 1
             end = self.tail.last_index + 1
         ensure(first == end, "an append leaves a gap", first, self.last_index)
@@ -272,12 +296,13 @@ class ReplicaLog:
         return dropped, direct
 
     def direct_location(self, index: int) -> FrameLocation | None:
-        """Where the journal has written, or is writing, a large entry; None for entries that the background
-        flush writes."""
+        """Return the segment location to which the journal writes, or has written, a large entry. Return None
+        for entries that the background flush writes.
+        """
         return self._direct.get(index)
 
     def set_direct_location(self, index: int, place: FrameLocation) -> None:
-        """Recovery found the entry's frame in its segment."""
+        """Record that recovery found this large entry already written to its segment."""
         self._direct[index] = place
 
     def _append_entry(self, entry: Entry) -> tuple[Segment, int]:
@@ -305,7 +330,7 @@ class ReplicaLog:
     def _truncate(self, index: int) -> int:
         ensure(index > self.committed, "a committed entry cannot be replaced", index, self.committed)
         while self.segments[-1].base_index > index:
-            # Its file, if there is one, stays until the next recovery, or until a file of the same name
+            # The segment's file, if any, stays until the next recovery, or until a file of the same name
             # overwrites it.
             self._truncated.append(self.segments.pop())
         self.segments[-1].append_position = self.tail.position_of(index)
@@ -318,13 +343,14 @@ class ReplicaLog:
         return self.tail.truncate(index)
 
     def on_durable(self, count: int) -> None:
-        """The oldest ``count`` pending appends are durable."""
+        """Record that the oldest ``count`` pending appends have become durable."""
         reached = 0
         pending = self._pending
         for _ in range(count):
             reached = pending.popleft()[1] or reached
         if pending:
-            # What a later append has truncated is not durable: other entries are about to take its place.
+            # Entries that a later append has truncated do not count as durable, because other entries are
+            # about to replace them.
             reached = min([reached, *(first - 1 for first, _ in pending if first)])
         if reached > self.durable_index:
             self.durable_index = reached
@@ -334,14 +360,17 @@ class ReplicaLog:
                 self._reader.close_segment(self._truncated.pop())
 
     def close(self) -> None:
-        """Close the files. Nothing may be written to them any more."""
+        """Close the log's files. Nothing may be written to them afterwards."""
         for segment in (*self._truncated, *self.segments):
             self._reader.close_segment(segment)
         self.volumes.close()
 
     def let_go_of_entries(self) -> None:
-        """The replica was removed: become an empty log. A replica's objects refer to one another, so they
-        stay until Python looks for cycles, which it rarely does in a broker. The entries go now."""
+        """Release the entries of a removed replica by turning this into an empty log.
+
+        A replica's objects form reference cycles, so they stay alive until the cyclic garbage collector runs,
+        which is rare in a broker. This frees the entries immediately.
+        """
         index, offset = self.last_index, self.end_offset
         last = self.segments[-1]
         self.segments = [
@@ -353,8 +382,11 @@ class ReplicaLog:
         self.on_evicted(index)
 
     def checkpoint(self) -> Checkpoint:
-        """The content of a CHECKPOINT record for this replica. Its commit index must not cover entries that
-        the journal may still lack, because other entries may be in their place."""
+        """Return the content of a CHECKPOINT record for this replica.
+
+        Its commit index must not cover entries that the journal may still lack, because the journal may hold
+        other entries at those indexes.
+        """
         state = self.hard_state
         return msgspec.structs.replace(
             self.flushed,
@@ -365,11 +397,13 @@ class ReplicaLog:
         )
 
     def segment_of(self, index: int) -> Segment:
-        """The segment that the entry belongs to."""
+        """Return the segment to which the entry at ``index`` belongs."""
         return self.segments[bisect_right(self.segments, index, key=_base_index) - 1]
 
     def on_flushed(self, segment: Segment) -> None:
-        """The background flush has synced everything that ``segment`` describes."""
+        """Advance the flushed index, after the background flush has synced everything that ``segment``
+        describes.
+        """
         ensure(segment.last_index <= self.flushable_index)
         self.flushed = Checkpoint(
             self.hard_state,
@@ -384,18 +418,20 @@ class ReplicaLog:
             del self._direct[large]
 
     def on_segment_sealed(self, segment: Segment) -> None:
-        """The segment is complete. From now on the broker's limits apply to its index in memory and its open
-        file."""
+        """Mark the segment as sealed. From now on, its in-memory index and its open file are subject to the
+        broker's cache limits.
+        """
         segment.sealed = True
         self._reader.cache_sealed(segment)
 
     # -- reads -----------------------------------------------------------------------------------------------
 
     async def entries(self, lo: int, hi: int, bytes_max: int) -> list[Entry]:
-        """Entries [lo, hi): at least one, of at most ``bytes_max`` bytes otherwise.
+        """Return the entries [lo, hi), limited to ``bytes_max`` bytes. The first entry is returned even if it
+        is larger.
 
         Raises:
-            DamagedData: a frame in a segment is corrupt.
+            DamagedData: An entry in a segment is corrupt.
         """
         ensure(self.first_index <= lo < hi <= self.last_index + 1, self.first_index, lo, hi, self.last_index)
         if lo >= self.tail.first_index:
@@ -403,17 +439,19 @@ class ReplicaLog:
         return await self._reader.entries(self.segment_of(lo), lo, hi, bytes_max)
 
     def try_read(self, offset: int, limit_index: int, bytes_max: int) -> list[Buffer] | None:
-        """Contiguous frames from the one that contains record ``offset`` up to ``limit_index``. If ``offset``
-        is below the log's start, they are VolumeFrames; without volumes they begin with the log's first
-        batch.
+        """Read consecutive encoded entries (frames) without blocking, from the batch that contains ``offset``
+        up to ``limit_index``.
+
+        If ``offset`` is below the log's start, the frames come from volume files and are returned as
+        VolumeFrames. If there are no volumes, they start with the log's first batch.
 
         Args:
-            offset: record offset.
-            limit_index: log index of the last committed entry that may be returned.
-            bytes_max: soft limit; at least one batch is returned if there is one.
+            offset: The record offset to start at.
+            limit_index: The log index of the last committed entry that may be returned.
+            bytes_max: A soft limit. At least one batch is returned if there is one.
 
         Returns:
-            Buffers that follow one another; [] if there is no batch to return; None if reading would block.
+            Consecutive buffers, an empty list if there is no batch to return, or None if reading would block.
         """
         if self._is_in_volumes(offset):
             self.volumes.check_kept(offset)
@@ -427,11 +465,11 @@ class ReplicaLog:
         return None if views is None else [*views]
 
     async def read(self, offset: int, limit_index: int, bytes_max: int) -> list[Buffer]:
-        """As :meth:`try_read`, but wait for the device if necessary.
+        """Read like :meth:`try_read`, but wait for the disk if necessary.
 
         Raises:
-            DamagedData: a frame in a segment is corrupt.
-            OffsetOutOfRange: the segment was removed during the read.
+            DamagedData: An entry in a segment is corrupt.
+            OffsetOutOfRange: The segment was removed during the read.
         """
         found = self.try_read(offset, limit_index, bytes_max)
         if found is not None:
@@ -455,7 +493,9 @@ class ReplicaLog:
             ) from error
 
     def missing_ranges(self, start: int = 0) -> list[tuple[int, int]]:
-        """(first offset, the one after the last) of the records from ``start`` on that nobody has."""
+        """Return the offset ranges [first, end) of the permanently lost records at or above offset
+        ``start``.
+        """
         lost = [
             (each.base_offset, each.end_offset)
             for each in self.volumes.listed
@@ -465,16 +505,18 @@ class ReplicaLog:
         return [(max(first, start), end) for first, end in lost if end > max(first, start)]
 
     def term_before(self, offset: int) -> int | None:
-        """Term of the last record below ``offset``, which must be above ``start_offset`` and not above
-        ``end_offset``; None if the log must be read to find out."""
+        """Return the term of the last record below ``offset``, or None if finding it requires reading the
+        log. ``offset`` must be above ``start_offset`` and at most ``end_offset``.
+        """
         if offset > self.tail.base_offset:
             return self.tail.term_before(offset)
         terms = self._segment_by_offset(offset - 1).terms
         return terms[0][1] if len(terms) == 1 else None
 
     async def find_time(self, timestamp_ms: int, limit_index: int) -> int | None:
-        """Base offset of the first batch, up to ``limit_index``, whose greatest timestamp is at least
-        ``timestamp_ms``; None if there is none."""
+        """Return the base offset of the first batch up to ``limit_index`` whose greatest timestamp is at
+        least ``timestamp_ms``, or None if there is none.
+        """
         timestamp_ms = max(timestamp_ms, NO_TIMESTAMP + 1)  # NO_TIMESTAMP itself would match every segment
         if self.volumes.listed:
             found = await self.volumes.find_time(timestamp_ms, self.start_offset)
@@ -494,11 +536,14 @@ class ReplicaLog:
                 except RaftlogError:
                     if segment.base_index >= self.first_index:
                         raise
-                    return await self.find_time(timestamp_ms, limit_index)  # the segment was removed
+                    # The segment was removed during the read, so search again.
+                    return await self.find_time(timestamp_ms, limit_index)
         return None
 
     def newest_segment_times(self) -> tuple[int, int]:
-        """Leader times of the first and the last batch in the newest segment, which must have one."""
+        """Return the leader times of the first and last batch in the newest segment, which must contain a
+        batch.
+        """
         newest, tail = self.segments[-1], self.tail
         first_ms, last_ms = newest.first_batch_ms, newest.last_batch_ms
         if newest.end_offset == newest.base_offset:
@@ -508,7 +553,9 @@ class ReplicaLog:
         return first_ms, last_ms
 
     def greatest_time(self, limit_index: int) -> int:
-        """The greatest timestamp up to ``limit_index``. Entries that were removed may count."""
+        """Return the greatest record timestamp up to ``limit_index``. Entries that have been removed may
+        still count.
+        """
         tail = self.tail
         return (
             tail.base_time if limit_index < tail.first_index else tail.times[limit_index - tail.first_index]
@@ -521,7 +568,9 @@ class ReplicaLog:
         return self.tail.first_index > self.first_index
 
     def _segment_by_offset(self, offset: int) -> Segment:
-        """The segment that contains the record, which must not be in ``tail``."""
+        """Return the segment that contains the record at ``offset``, which must be older than the in-memory
+        entries.
+        """
         slot = bisect_right(self.segments, offset, key=_base_offset) - 1
         slot = max(slot, 0)
         while self.segments[slot].end_offset <= max(offset, self.segments[slot].base_offset):
@@ -531,13 +580,14 @@ class ReplicaLog:
     # -- snapshots and prefix --------------------------------------------------------------------------------
 
     def snapshot_due(self, applied: Entry) -> bool:
-        """Whether to call :meth:`save_snapshot` now; called once for each entry that the state machine has
-        applied."""
+        """Return whether :meth:`save_snapshot` should be called now. Call this once for each entry that the
+        state machine applies.
+        """
         self.bytes_since_snapshot += len(applied.frame)
         return self.bytes_since_snapshot >= self.config.snapshot_bytes or self.is_segment_end(applied.index)
 
     def is_segment_end(self, index: int) -> bool:
-        """Whether a segment ends with this entry."""
+        """Return whether the entry at ``index`` is the last one of a segment."""
         memory = self.tail
         place = index - memory.first_index
         if place >= 0:
@@ -555,14 +605,17 @@ class ReplicaLog:
         return self.segments[-1].last_index == index and self.segments[-1].is_full
 
     def last_in_memory(self, index: int) -> Entry | Checkpoint | None:
-        """What is known of the entry at ``index`` without reading it, if that is among the newest."""
+        """Return the entry at ``index`` if it is in memory, or the flush checkpoint if that is at ``index``.
+        Otherwise return None.
+        """
         if self.tail.first_index <= index <= self.tail.last_index:
             return self.tail.at(index)
         return self.flushed if self.flushed.index == index else None
 
     def save_snapshot(self, snapshot: Snapshot) -> None:
-        """Keep a snapshot of the state machine. It is written once the log is synced up to its index, and
-        replaces older ones that are not at a segment's end."""
+        """Schedule a snapshot of the state machine to be saved. It is written once the log is synced up to
+        its index, and replaces older snapshots that are not at the end of a segment.
+        """
         self.set_committed(snapshot.index)  # state machines apply only committed entries
         self.bytes_since_snapshot = 0
         if snapshot.index not in self.snapshots:
@@ -573,7 +626,7 @@ class ReplicaLog:
             self._owner.request_flush(self)
 
     def _position_after(self, index: int) -> tuple[int, int]:
-        """(record offset after the entry at ``index``, its leader_time_ms)."""
+        """Return the record offset after the entry at ``index``, and that entry's leader time."""
         memory = self.tail
         if index >= memory.first_index:
             return memory.ends[index - memory.first_index], memory.at(index).leader_time_ms
@@ -584,48 +637,52 @@ class ReplicaLog:
         return segment.end_offset, segment.last_leader_time_ms
 
     async def read_snapshot_chunk(self, index: int, position: int, size: int) -> tuple[bytes, int]:
-        """Read bytes of the durable snapshot at ``index``, for a follower that is too far behind.
+        """Read part of the durable snapshot at ``index``, for a follower that is too far behind.
 
         Returns:
-            At most ``size`` bytes from ``position`` on, and the size of the whole snapshot.
+            Up to ``size`` bytes starting at ``position``, and the size of the whole snapshot.
 
         Raises:
-            StorageFailed: there is no such snapshot any more, or it cannot be read.
+            StorageFailed: The snapshot no longer exists, or cannot be read.
         """
         return await self._owner.read_snapshot_chunk(self, index, position, size)
 
     async def save_received_snapshot(self, index: int, data: Buffer) -> LogSnapshot:
-        """Make a snapshot from the leader durable, for :meth:`install_snapshot`. The log does not change.
+        """Durably save a snapshot from the leader, in preparation for :meth:`install_snapshot`. The log does
+        not change.
 
         Args:
-            index: of the snapshot, above everything that is committed here.
-            data: the bytes of the leader's snapshot file.
+            index: The snapshot's index, which must be above this replica's commit index.
+            data: The content of the leader's snapshot file.
 
         Raises:
-            DamagedData: the bytes are corrupt; nothing has changed.
-            StorageFull, StorageFailed: the device.
+            DamagedData: The data is corrupt. Nothing has been changed.
+            StorageFull, StorageFailed: The disk is full or has failed.
         """
         return await self._owner.save_received_snapshot(self, index, data)
 
     async def install_snapshot(self, snapshot: LogSnapshot, confirm: ConfirmInstall) -> bool:
-        """Replace the log by a snapshot from :meth:`save_received_snapshot`: if ``confirm`` returns True, the
-        log becomes empty after the snapshot in the same step, and this returns once that is durable. A crash
-        leaves either the old log or the new one.
+        """Replace the log with a snapshot from :meth:`save_received_snapshot`.
+
+        If ``confirm`` returns True, the log is reset in the same synchronous step, and this method returns
+        once the reset is durable. A crash leaves either the old log or the new one.
 
         Args:
-            confirm: called once all earlier appends are durable. Nothing may be appended to this log until
-                this call returns.
+            confirm: Called once all earlier appends are durable. Nothing may be appended to this log until
+                this method returns.
 
         Returns:
-            What ``confirm`` returned.
+            The value that ``confirm`` returned.
 
         Raises:
-            StorageFailed: the device. If ``confirm`` had returned True, the replica cannot continue.
+            StorageFailed: The disk has failed. If ``confirm`` had returned True, the replica cannot continue.
         """
         return await self._owner.install_snapshot(self, snapshot, confirm)
 
     def reset_to_snapshot(self, snapshot: LogSnapshot) -> list[Segment]:
-        """Become an empty log after ``snapshot`` (called by the store). Returns the former segments."""
+        """Reset this to an empty log that follows ``snapshot``, and return the old segments. Only the store
+        calls this.
+        """
         index = snapshot.index
         ensure(index > self.committed, "the entry is committed here", index, self.committed)
         ensure(not self._pending, "an append is under way")
@@ -658,24 +715,27 @@ class ReplicaLog:
         return before
 
     async def clear_amnesia(self) -> None:
-        """The log again holds everything that this replica can have acknowledged, so it is no longer marked
-        as amnesiac, not even after a restart.
+        """Durably clear the ``amnesiac`` (possibly lost writes) flag, once the log again holds everything
+        that this replica may have acknowledged.
 
         Raises:
-            StorageFull, StorageFailed: the device. After a restart the replica counts as amnesiac again,
-                which is harmless.
+            StorageFull, StorageFailed: The disk is full or has failed. The flag is then set again after a
+                restart, which is harmless.
         """
         await self._owner.clear_amnesia(self)
 
     async def drop_prefix(self, index: int) -> None:
-        """Remove whole segments that end at or below ``index``, up to the last one at whose end there is a
-        valid durable snapshot: a follower that needs removed entries gets that snapshot. The newest segment
-        always stays."""
+        """Remove whole segments that end at or below ``index``.
+
+        Removal stops at the last such segment that has a valid, durable snapshot at its end, because a
+        follower that needs removed entries is sent that snapshot. The newest segment is never removed.
+        """
         await self._owner.drop_prefix(self, index)
 
     def evict(self, index: int) -> None:
-        """Remove the entries up to ``index``, which are flushed, from memory. Large ones that came together
-        are views of one buffer, and go together."""
+        """Evict the entries up to ``index``, which must be flushed, from memory. Large entries that arrived
+        together are views of one buffer, so they are evicted together.
+        """
         tail = self.tail
         if index < tail.first_index:
             return
@@ -687,11 +747,11 @@ class ReplicaLog:
         self.on_evicted(index)
 
     def evict_below(self, index: int) -> None:
-        """Remove entries below ``index`` from memory, because their segments were removed."""
+        """Evict the entries below ``index`` from memory, because their segments were removed."""
         self.evict(index - 1)
 
     async def checksum(self, lo: int, hi: int) -> bytes:
-        """SHA-256 of the frames [lo, hi), to compare replicas while they run."""
+        """Return the SHA-256 of the encoded entries [lo, hi), for comparing running replicas."""
         digest = sha256()
         while lo < hi:
             for entry in await self.entries(lo, hi, 1 << 20):
@@ -705,4 +765,4 @@ def _is_view_of(frame: Buffer, buffer: object) -> bool:
 
 
 def _ignore(_index: int) -> None:
-    """Default of ``on_evicted``."""
+    """Do nothing. This is the default ``on_evicted`` callback."""

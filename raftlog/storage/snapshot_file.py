@@ -1,7 +1,8 @@
-"""Files with snapshots of a replica's state machine, named after their index, beside the replica's segments.
+"""Reads and writes snapshots of a replica's state machine. Each file is named after its index, and is stored
+next to the replica's segments.
 
-A snapshot file holds everything that a log needs to begin after it. So its bytes are also what a follower
-gets that is too far behind.
+A snapshot file holds everything that a log needs in order to start after it. The same bytes are therefore
+sent to a follower that is too far behind.
 """
 
 from __future__ import annotations
@@ -22,25 +23,25 @@ _VERSION: Final = 1
 
 
 class LogSnapshot(Snapshot, frozen=True, array_like=True):
-    """A snapshot, and what the log needs to continue after it."""
+    """A state machine snapshot, plus the values that the log needs in order to continue after it."""
 
     next_offset: int = 0
-    """Record offset after the entry at ``index``."""
+    """The record offset after the entry at ``index``."""
     leader_time_ms: int = 0
-    """Of the entry at ``index``."""
+    """The leader time of the entry at ``index``."""
 
     def encode(self) -> bytes:
-        """The bytes of the snapshot's file."""
+        """Return the content of the snapshot's file."""
         return encode_checked(_MAGIC, _VERSION, msgspec.msgpack.encode(self))
 
 
 def snapshot_path(replica_id: int, index: int) -> str:
-    """Path of the snapshot at ``index``."""
+    """Return the path of the snapshot file at ``index``."""
     return f"{replica_folder(replica_id)}/{index:016x}.snap"
 
 
 def parse_snapshot_name(name: str) -> int | None:
-    """Index of a snapshot file's name; None for another name."""
+    """Return the log index in a snapshot file's name, or None if the name is not a snapshot's."""
     stem, _, suffix = name.partition(".")
     if suffix != "snap" or len(stem) != 16:
         return None
@@ -66,10 +67,10 @@ async def read_snapshot(disk: Disk, replica_id: int, index: int) -> LogSnapshot:
 
 
 def parse_snapshot(data: Buffer, index: int, path: str) -> LogSnapshot:
-    """Decode the bytes of a snapshot's file.
+    """Decode the content of a snapshot file.
 
     Raises:
-        DamagedData: they are corrupt, or a snapshot at another index.
+        DamagedData: The data is corrupt, or is a snapshot at a different index.
     """
     snapshot = decode_checked_as(LogSnapshot, _MAGIC, _VERSION, data, path)
     if snapshot.index != index:

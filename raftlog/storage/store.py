@@ -1,7 +1,7 @@
-"""A broker's storage: the logs of all its replicas, over one shared journal.
+"""A broker's storage: the logs of all its replicas, which share one journal (WAL).
 
-:meth:`BrokerStore.append` never blocks and calls back in order. Reading and everything else are methods of
-:class:`ReplicaLog`.
+:meth:`BrokerStore.append` never blocks, and calls its callbacks in order. Reads and all other per-replica
+operations are methods of :class:`ReplicaLog`.
 """
 
 from __future__ import annotations
@@ -46,28 +46,30 @@ OnFault: TypeAlias = Callable[[RaftlogError | None], None]
 
 
 _AT_ONCE: Final = 128
-"""After preparing so many new logs, which takes a few milliseconds, the event loop does other things."""
+"""Yield to the event loop after preparing this many new logs, which takes a few milliseconds."""
 _READ_AGAIN_BYTES: Final = 16 << 20
-"""After a clean stop the next start has to read so much of all logs again, at most: less than 0.1 s."""
+"""A clean stop flushes logs until the next start has at most this much to re-read, which takes less than 0.1
+s.
+"""
 
 
 class BrokerStore:
-    """All logs of one broker; made by :meth:`open`.
+    """Holds all logs of one broker. Create it with :meth:`open`.
 
     Attributes:
-        logs: the running replicas, by id.
-        lost: replicas that were created here and of which nothing is left. No replica may vote under such an
-            id again.
-        damage: damaged replicas, which do not run, and damaged files of running ones. The broker's other
-            replicas are not affected.
-        fault: StorageFull while the device has no space: appends wait and are tried again, and nothing is
-            lost. StorageFailed once a write or sync has failed, until the broker is restarted.
-        on_fault: called whenever ``fault`` changes.
-        was_clean: whether the last stop was clean.
-        metadata_index: index of the newest metadata by which a replica was removed here; older metadata must
-            not be followed.
-        rebooted: the system was restarted without a clean stop of the store, so writes that were not synced
-            may be lost.
+        logs: The logs of the running replicas, by replica id.
+        lost: The replicas that were created here but have no data left. No replica may ever vote under these
+            ids again.
+        damage: Tracks damaged replicas, which do not run, and damaged files of running replicas. The broker's
+            other replicas are not affected.
+        fault: StorageFull while the device is out of space, in which case appends wait and are retried, and
+            nothing is lost. StorageFailed from the first failed write or sync until the broker is restarted.
+        on_fault: Called whenever ``fault`` changes.
+        was_clean: True if the previous stop was clean.
+        metadata_index: The newest metadata log index at which a replica was removed here. The broker must not
+            act on older metadata.
+        rebooted: True if the machine rebooted without a clean stop of the store, so that unsynced writes may
+            be lost.
     """
 
     def __init__(self, disk: Disk, config: StorageConfig, disk_id: bytes) -> None:
@@ -108,13 +110,13 @@ class BrokerStore:
         """Lock the directory and recover its replicas.
 
         Args:
-            disk_id: from the directory's identity.
+            disk_id: The disk id from the directory's identity.
 
         Raises:
-            DataDirLocked: another broker has it open.
-            ForeignDataDir: journal or manifest belong to another disk.
-            DamagedData: manifest or journal are corrupt, the journal at a place that had been synced.
-            StorageFull, StorageFailed: the device.
+            DataDirLocked: Another broker has the directory open.
+            ForeignDataDir: The journal or the manifest belongs to another disk.
+            DamagedData: The manifest, or a synced part of the journal, is corrupt.
+            StorageFull, StorageFailed: The disk is full or has failed.
         """
         await disk.lock()
         try:
@@ -122,7 +124,7 @@ class BrokerStore:
             store = cls(disk, fitted, disk_id)
             await store._disk_space.prepare()
             await store._recover(progress)
-        except BaseException:  # also when cancelled: release the lock
+        except BaseException:  # Release the lock, even on cancellation.
             await disk.close()
             raise
         return store
@@ -148,14 +150,14 @@ class BrokerStore:
         for log in made:
             self.logs[log.spec.replica_id] = log
         try:
-            # First the journal's record of an empty replica, then the manifest: a replica in the manifest
-            # without a record in the journal counts as lost.
+            # Write the journal's record of each empty replica before the manifest, because a replica that is
+            # in the manifest but not in the journal counts as lost.
             await self._journal.checkpoint(made)
             async with self._manifest_lock:
                 for log in made:
                     self._specs[log.spec.replica_id] = log.spec
                 await self._store_manifest()
-        except BaseException:  # also when cancelled: nothing was created
+        except BaseException:  # Roll back, even on cancellation.
             for log in made:
                 self.logs.pop(log.spec.replica_id, None)
                 self._specs.pop(log.spec.replica_id, None)
@@ -166,8 +168,8 @@ class BrokerStore:
         """Remove a replica and its data, if it exists.
 
         Args:
-            metadata_index: index of the metadata in which the replica is gone. If a restarted broker followed
-                older metadata, it would create the replica again, empty and without its vote.
+            metadata_index: The metadata log index at which the replica was removed. A restarted broker that
+                acted on older metadata would recreate the replica, empty and without its vote.
         """
         self.metadata_index = max(self.metadata_index, metadata_index)
         log = self.logs.pop(replica_id, None)
@@ -178,16 +180,16 @@ class BrokerStore:
             log.removed = log.volumes.is_removed = True
             self._flusher.forget(log)
             await self._flusher.wait_until_idle()
-            await self._journal.checkpoint(())  # after this, no write to its segments is pending
+            await self._journal.checkpoint(())  # After this, no write to the replica's segments is pending.
             if log.spec.flush_interval_ms:
                 # Only the next SYNC_MARK records that these writes were synced. Without it, recovery would
-                # take missing frames for the journal's torn end.
+                # mistake the deleted large entries for a torn end of the journal.
                 await self._journal.checkpoint(())
             log.close()
             log.let_go_of_entries()
-        # Remove the data before writing the manifest, because a full device has no space for the manifest
-        # before that. After a crash in between, the replica is lost: it never votes, and is removed once the
-        # metadata is followed again.
+        # Remove the data before writing the manifest, because a full device has no room for the manifest
+        # until then. After a crash in between, the replica counts as lost. It never votes, and is removed
+        # again once the broker applies the metadata.
         await self._disk.remove_tree(replica_folder(replica_id))
         self._disk_space.check_soon()
         if self._specs.pop(replica_id, None) is not None:
@@ -196,8 +198,9 @@ class BrokerStore:
 
     @property
     def out_of_service(self) -> dict[int, tuple[ReplicaSpec, str]]:
-        """Lost and damaged replicas, by id, and what is wrong with each. They must not run, and no other
-        replica may use their ids."""
+        """The spec of each lost or damaged replica, with a description of the problem, by id. These replicas
+        must not run, and no other replica may use their ids.
+        """
         found: dict[int, tuple[ReplicaSpec, str]] = {}
         for replica_id, spec in self.lost.items():
             what = f"replica {replica_id} of {spec.topic}-{spec.partition} has no data left on this disk"
@@ -208,17 +211,17 @@ class BrokerStore:
 
     @property
     def damaged(self) -> dict[int, DamagedData]:
-        """What is wrong with each replica that could not be recovered."""
+        """The error of each replica that could not be recovered, by replica id."""
         return {replica_id: replica.error for replica_id, replica in self.damage.unrecovered.items()}
 
     # -- append ----------------------------------------------------------------------------------------------
 
     def append(self, log: ReplicaLog, append: Append, done: Done) -> None:
-        """Append entries in memory. :meth:`start_write` then makes them durable. This never blocks.
+        """Append entries in memory, without blocking. :meth:`start_write` then makes them durable.
 
         Args:
-            done: called on the loop, in order per replica: with None once the append is durable, or with
-                StorageFailed if it never will be.
+            done: Called on the event loop, in order for each replica. It receives None once the append is
+                durable, or StorageFailed if the append will never be durable.
         """
         failed = self._journal.failed
         if failed is not None or self._closed:
@@ -232,29 +235,31 @@ class BrokerStore:
         self._disk_space.count_appended(size)
 
     def start_write(self) -> None:
-        """Start writing everything that was appended since the last call, as one journal write. If another
-        one is under way, it follows that."""
+        """Start one journal write for everything appended since the last call. If another write is in flight,
+        this one follows it.
+        """
         self._journal.start_write()
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes appended and not yet durable."""
+        """The number of bytes that have been appended but are not durable yet."""
         return self._journal.pending_bytes
 
     @property
     def entries_memory_bytes(self) -> int:
-        """What the entries take that are in memory: those that are not flushed, and the cache."""
+        """The memory used by log entries, both unflushed and cached."""
         return self._memory.bytes
 
     @property
     def accepts_records(self) -> bool:
-        """Whether followers may take records: there is memory for them, and enough space is left for what
-        frees space."""
+        """True if followers may accept records: there is enough memory for them, and enough disk space
+        remains for the operations that free space.
+        """
         return not self._disk_space.is_nearly_full and not self.is_behind
 
     @property
     def is_behind(self) -> bool:
-        """Whether the entries in memory that are not in segments yet are at their limit."""
+        """True if the entries waiting to be flushed to segments have reached their memory limit."""
         return self._flusher.is_behind
 
     def _unwritten_bytes(self) -> int:
@@ -262,13 +267,14 @@ class BrokerStore:
 
     @property
     def write_count(self) -> int:
-        """Number of journal writes since the store was opened. What is appended now belongs to the
-        next one."""
+        """The number of journal (WAL) writes since the store was opened. Anything appended now belongs to the
+        next write.
+        """
         return self._journal.write_count
 
     @property
     def oldest_pending_since(self) -> float | None:
-        """Loop time of the oldest append that is not durable yet."""
+        """The loop time of the oldest append that is not durable yet, or None if there is none."""
         return self._journal.oldest_pending_since
 
     def read_archive(
@@ -276,10 +282,12 @@ class BrokerStore:
         open_archived: Callable[[ReplicaSpec, Volume], ReadableFile],
         on_damage: Callable[[int, Volume], None],
     ) -> None:
-        """Have volumes read that are in the archive and not here. Those that are open are opened anew.
+        """Set the function that opens volume files which exist only in the archive. Archived volumes that are
+        already open are reopened on their next read.
 
         Args:
-            on_damage: called with the replica's id and the volume when one of these is damaged or gone.
+            on_damage: Called with the replica id and the volume when an archived volume is damaged or
+                missing.
         """
         self._volume_reader.close_archived()
         self._volume_reader.on_archived_damage = on_damage
@@ -288,20 +296,24 @@ class BrokerStore:
         )
 
     async def seal(self, log: ReplicaLog) -> None:
-        """Write what is committed of this log to its segments. Those that have ended are complete then."""
+        """Flush the log's committed entries to its segments, which also seals the segments that are full."""
         await self._flusher.flush(log)
 
     async def used_part(self) -> float:
-        """Which part of the device is in use, 0 to 1."""
+        """Return the fraction of the device that is in use, from 0 to 1."""
         return 1 - await self._disk.free_bytes() / max(await self._disk.device_bytes(), 1)
 
     @property
     def disk_busy_since(self) -> float | None:
-        """Loop time at which the device began with the commit that it has not finished."""
+        """The loop time at which the device started the journal (WAL) write that is in flight, or None if
+        there is none.
+        """
         return self._disk.busy_since
 
     async def flush(self) -> None:
-        """Write all committed entries to the segments now (for tests, and for a broker that is drained)."""
+        """Flush all committed entries to segments now. This is used by tests, and when a broker is
+        drained.
+        """
         await self._flusher.flush_all()
         await self._journal.checkpoint(self.logs.values())
         await self._journal.files.release_unneeded()
@@ -332,8 +344,11 @@ class BrokerStore:
             await self._release()
 
     async def flush_most(self) -> None:
-        """Flush the logs that have most to flush, until the next start has little to read again. Each one
-        costs several syncs, and thousands may have a few entries each: these stay in the journal."""
+        """Flush the logs with the most unflushed data, until the next start has little to re-read.
+
+        Each flush costs several syncs, and thousands of logs may hold only a few entries each. Those entries
+        stay in the journal.
+        """
         left = {log: log.bytes_to_read_again for log in self.logs.values()}
         total = sum(left.values())
         for log in sorted(left, key=left.__getitem__, reverse=True):
@@ -343,8 +358,9 @@ class BrokerStore:
             await self._flusher.flush(log, save_index=True)
 
     async def abort(self) -> None:
-        """Stop as if the process had been killed: only running writes finish, no callbacks are called, and no
-        clean stop is recorded."""
+        """Stop as if the process had been killed. Only in-flight writes finish, no callbacks are called, and
+        no clean stop is recorded.
+        """
         if self._closed:
             return
         self._closed = True
@@ -379,7 +395,9 @@ class BrokerStore:
         await self._start(manifest, found)
 
     async def _start(self, manifest: Manifest, directory: RecoveredDirectory) -> None:
-        """Open the recovered replicas for writing. From here on the directory is changed."""
+        """Open the recovered replicas for writing. This is the first step of recovery that modifies the
+        directory.
+        """
         scan, found = directory.scan, directory.intact
         in_doubt = not (manifest.clean or self.rebooted)
         dropped_end = scan.dropped_end or manifest.dropped_end
@@ -429,7 +447,8 @@ class BrokerStore:
             self._flusher.on_recovered(log)
             await self._flusher.finish_sealing(log)
         await self._store_manifest(dropped_end=dropped_end)
-        self._journal.note_confirmed()  # only after the manifest lists amnesiac ones
+        # This overwrites the evidence of lost writes, so the manifest must list the affected replicas first.
+        self._journal.note_confirmed()
         if dropped_end:
             await self._store_manifest()
         if manifest.has_sound:
@@ -442,21 +461,22 @@ class BrokerStore:
         if scan.files:
             last = scan.files[-1]
             if len(last.data) > last.size:
-                # The rest must go, or it could one day continue new records at a matching position.
+                # Remove the torn bytes. Otherwise they could later look like a valid continuation of new
+                # records.
                 file = await self._disk.open(last.path)
                 await self._disk.truncate(file, last.size)
                 file.close()
 
     async def _reopen_replica(self, replica: RecoveredReplica) -> None:
-        """A damaged replica was repaired and recovered: from now on it runs."""
+        """Put a damaged replica back into service after it has been repaired and recovered."""
         await truncate_unsynced(self._disk, replica)
         for path in replica.unreferenced_files:
             await self._disk.remove(path)
         log = self._recovered_log(replica)
-        await self._flusher.finish_sealing(log)  # an error leaves the replica damaged
+        await self._flusher.finish_sealing(log)  # If this fails, the replica stays damaged.
         if (
             self.damage.unrecovered.pop(log.spec.replica_id, None) is not None
-        ):  # else the replica was removed meanwhile
+        ):  # Otherwise the replica was removed in the meantime.
             self.logs[log.spec.replica_id] = log
             self._flusher.on_recovered(log)
 
@@ -509,7 +529,7 @@ class BrokerStore:
         border = await self._last_droppable_end(log, index)
         await self._flusher.wait_until_idle()
         dropped: list[Segment] = []
-        # Compare with where the next segment begins: the last entries of a segment may not be flushed yet.
+        # Compare with the start of the next segment, because a segment's last entries may not be flushed yet.
         while len(log.segments) > 1 and log.segments[1].base_index - 1 <= border:
             dropped.append(log.segments.pop(0))
         if not dropped:
@@ -518,12 +538,13 @@ class BrokerStore:
         log.evict_below(first)
         old_snapshots = [i for i in log.snapshots if i < first - 1]
         log.snapshots = [i for i in log.snapshots if i >= first - 1]
-        await self._journal.checkpoint([log])  # after a crash from here on, recovery removes the files
+        await self._journal.checkpoint([log])  # If we crash after this, recovery removes the files.
         await self._remove_files(log, dropped, old_snapshots)
 
     async def _last_droppable_end(self, log: ReplicaLog, index: int) -> int:
-        """The last end of a complete segment, not above ``index``, at which there is a valid snapshot; 0 if
-        there is none."""
+        """Return the highest index up to ``index`` that ends a sealed segment and has a valid snapshot, or 0
+        if there is none.
+        """
         ends = []
         for segment in log.segments[:-1]:
             if not segment.sealed or segment.last_index > index:
@@ -579,10 +600,10 @@ class BrokerStore:
     async def install_snapshot(self, log: ReplicaLog, snapshot: LogSnapshot, confirm: ConfirmInstall) -> bool:
         """See :meth:`ReplicaLog.install_snapshot`.
 
-        A crash is harmless at every step: a snapshot file above the log's end is ignored, one journal record
-        then replaces the old log by the new one, and the old log's files are removed by recovery.
+        A crash is harmless at every step. A snapshot file above the log's end is ignored, a single journal
+        record switches from the old log to the new one, and recovery removes the old log's files.
         """
-        await self._journal.checkpoint(())  # after this, the journal's queue has nothing of this log
+        await self._journal.checkpoint(())  # After this, the journal has no queued appends for this log.
         await self._flusher.wait_until_idle()
         if log.removed or not confirm():
             return False
@@ -600,7 +621,8 @@ class BrokerStore:
         log.amnesiac = log.is_doubtful = False
         self._losses = self._losses.without(log.spec.replica_id)
         async with self._manifest_lock:
-            # Thousands of replicas may catch up at once: one manifest serves all that came before it.
+            # Thousands of replicas may catch up at once. One manifest write covers all that are waiting for
+            # the lock.
             if self.fault is None and self._stored_losses != self._losses:
                 await self._store_manifest()
 
@@ -650,4 +672,4 @@ class BrokerStore:
 
 
 def _ignore(fault: RaftlogError | None) -> None:
-    """Default of ``on_fault``."""
+    """Do nothing. This is the default ``on_fault`` callback."""

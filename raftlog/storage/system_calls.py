@@ -1,7 +1,7 @@
-"""The system calls of the real disk, as plain blocking functions for any thread.
+"""The system calls behind the real disk, as plain blocking functions that any thread can call.
 
-They raise StorageFull (nothing was lost: try again when there is space) and StorageFailed. A failed sync of a
-file or folder that remains raises StorageFailed, whatever the cause.
+They raise StorageFull (nothing was lost, so retry when there is space) or StorageFailed. A failed sync of a
+file or folder that is kept always raises StorageFailed, whatever the cause.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FOLDER_MODE: Final = 0o700
 _FILE_MODE: Final = 0o600
 _IOV_MAX: Final = 1024
 _READ_CHUNK: Final = 1 << 30
-"""Linux moves at most 2 GiB in one call."""
+"""The size limit for one read call. Linux transfers at most 2 GiB per call."""
 
 
 def storage_error(error: OSError, path: str) -> OSError:
@@ -36,16 +36,19 @@ def storage_error(error: OSError, path: str) -> OSError:
 
 
 def _sync_error(error: OSError, path: str) -> StorageFailed:
-    """The error for a failed sync, for lack of space as for any other cause. The system has marked the pages
-    that it covered as clean, so no later sync writes them, and ext4 may also lose data that is written again
-    at the same place. Only another file can be tried."""
+    """Return the error for a failed sync, which is fatal even if the cause is lack of space.
+
+    The kernel has marked the affected pages as clean, so no later sync writes them, and ext4 may also lose
+    data that is rewritten in place. The only remedy is to write another file.
+    """
     return StorageFailed(f"{path}: a sync failed: {error.strerror or error}", path=path, errno=error.errno)
 
 
 @contextlib.contextmanager
 def _storage_errors(path: str, *, may_miss: bool = True) -> Iterator[None]:
-    """Raise StorageFull or StorageFailed for errors of the device; with ``may_miss``, FileNotFoundError as it
-    is."""
+    """Translate OSError into StorageFull or StorageFailed. If ``may_miss`` is set, FileNotFoundError passes
+    through unchanged.
+    """
     try:
         yield
     except RaftlogError:
@@ -59,8 +62,11 @@ def _storage_errors(path: str, *, may_miss: bool = True) -> Iterator[None]:
 def write_all(
     writes: Sequence[Write], fds: Sequence[int], sync: bool, helpers: ThreadPoolExecutor | None = None
 ) -> None:
-    """Write, then sync each file. With ``helpers``, several files are synced at the same time: file systems
-    with a journal then write it once for all of them."""
+    """Perform the writes, and then sync each file if ``sync`` is set.
+
+    With ``helpers``, several files are synced concurrently, so that a journaling file system commits its own
+    journal once for all of them.
+    """
     paths: dict[int, str] = {}
     for write, fd in zip(writes, fds, strict=True):
         paths[fd] = write.file.path
@@ -80,7 +86,7 @@ def write_all(
         running.extend(helpers.submit(_sync_data, *other) for other in others)
         _sync_data(fd, path)
     finally:
-        wait(running)  # in any case: the descriptors may be closed afterwards
+        wait(running)  # Wait even after an error, because the caller may close the descriptors afterwards.
     for each in running:
         each.result()
 
@@ -93,8 +99,7 @@ def _sync_data(fd: int, path: str) -> None:
 
 
 def write_in_background(writes: Sequence[Write], fds: Sequence[int], sync: bool) -> None:
-    """As :func:`write_all`. Without ``sync``, the device gets the data at once, too, but nobody waits for
-    it."""
+    """Write like :func:`write_all`. Without ``sync``, write-back to the device is started but not awaited."""
     try:
         write_all(writes, fds, sync)
         if not sync:
@@ -106,14 +111,14 @@ def write_in_background(writes: Sequence[Write], fds: Sequence[int], sync: bool)
 
 
 def begin_write_back(writes: Sequence[Write], fds: Sequence[int]) -> None:
-    """Have the device take what was written, so that a later sync finds little to do."""
+    """Start write-back of the written data, so that a later sync has little to do."""
     for write, fd in zip(writes, fds, strict=True):
-        # Linux begins to write these pages back, because it can only drop clean ones.
+        # Asking Linux to drop these pages starts their write-back, because it can drop only clean pages.
         portable_calls.drop_pages(fd, write.position, sum(map(len, write.buffers)))
 
 
 def _forget_pages(fd: int) -> None:
-    """After a failed sync: drop the file's pages, so that reads return what is on the device."""
+    """Drop the file's cached pages after a failed sync, so that reads return what is really on the device."""
     portable_calls.drop_pages(fd)
 
 
@@ -122,7 +127,7 @@ def _pwritev(fd: int, buffers: Sequence[Buffer], position: int) -> None:
         group = buffers[start : start + _IOV_MAX] if len(buffers) > _IOV_MAX else buffers
         wanted = sum(map(len, group))
         written = os.pwritev(fd, group, position)
-        while written < wanted:  # a short write: a signal, a quota, or more than 2 GiB
+        while written < wanted:  # Continue a short write, caused by a signal, a quota or the 2 GiB limit.
             written += os.pwritev(fd, _skip(group, written)[:_IOV_MAX], position + written)
         position += wanted
 
@@ -202,13 +207,13 @@ def open_file(root: Path, path: str, create: bool, allocate: int) -> int:
                     portable_calls.sync(fd)
                 except OSError as error:
                     if created:
-                        raise  # the next try makes a new file
+                        raise  # This is not fatal, because the next attempt creates a new file.
                     raise _sync_error(error, path) from error
             if created:
                 _sync_folder(full.parent)
-        except BaseException:  # raised again, after closing the descriptor
+        except BaseException:  # Close the descriptor, and then re-raise.
             os.close(fd)
-            if created:  # or the next try would find the file and never sync the folder
+            if created:  # Remove the file, or the next attempt would find it and never sync the folder.
                 with contextlib.suppress(OSError):
                     full.unlink()
             raise
@@ -231,7 +236,7 @@ def replace_file(root: Path, path: str, data: bytes) -> None:
     with _storage_errors(path, may_miss=False):
         _make_folder(root, full.parent)
         try:
-            aside.unlink(missing_ok=True)  # not the file of an earlier failed sync
+            aside.unlink(missing_ok=True)  # Do not reuse a file that an earlier failed sync left behind.
             fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, _FILE_MODE)
             try:
                 _pwritev(fd, [data], 0)
@@ -258,7 +263,8 @@ def remove(root: Path, path: str, is_urgent: Callable[[], bool]) -> None:
     with _storage_errors(path), contextlib.suppress(FileNotFoundError):
         with contextlib.suppress(FileNotFoundError):
             remove_file(full, is_urgent)
-        _sync_folder(full.parent)  # even if the file is gone: an earlier sync may have failed
+        # Sync even if the file was already gone, because an earlier sync may have failed.
+        _sync_folder(full.parent)
 
 
 def remove_tree(root: Path, folder: str, is_urgent: Callable[[], bool]) -> None:
@@ -290,7 +296,7 @@ def lock(root: Path) -> int:
             _take_lock(fd, root)
             os.ftruncate(fd, 0)
             os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
-        except BaseException:  # raised again, after giving up the lock
+        except BaseException:  # Release the lock, and then re-raise.
             os.close(fd)
             raise
     return fd

@@ -1,8 +1,8 @@
-"""Checks every byte of a stopped broker's directory, and changes nothing.
+"""Checks every byte in a stopped broker's directory, without changing anything.
 
-It trusts what recovery trusts, and reads all the rest as well: every frame of every segment with its crc and
-its place in the chain, the number of records in each batch, the index files against the frames, every
-snapshot, and every volume against its name.
+It runs the same checks as recovery, and also reads everything that recovery skips. It verifies the CRC and
+chain of every entry in every segment, the record count of each batch, the index files against their segments,
+every snapshot, and every volume file against the hash in its name.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _READ_BYTES = 4 << 20
 
 
 class ReplicaRow(msgspec.Struct, frozen=True):
-    """One replica on this disk. Iterates over the columns of a table."""
+    """Summarises one replica on this disk. Iterating over it yields the columns of a table row."""
 
     topic: str
     partition: int
@@ -46,15 +46,16 @@ class ReplicaRow(msgspec.Struct, frozen=True):
     first_index: int
     last_index: int
     committed: int
-    """Commit index when it was last written; the Raft group may have committed more since."""
+    """The commit index as last written to disk. The Raft group may have committed more since."""
     start_offset: int
-    """Where its records begin, in volumes if it has any."""
+    """The offset of the replica's first record, including the records in its volume files."""
     end_offset: int
     bytes: int
-    """Of all its frames, without volumes."""
+    """The total size of the replica's log entries, excluding volume files."""
     sha256: str
-    """SHA-256 of its frames in order, up to the index asked for. It is equal for replicas that hold the same
-    entries and have removed the same prefix."""
+    """The SHA-256 of the replica's encoded entries, up to the requested index. It is equal for replicas that
+    hold the same entries and have removed the same prefix.
+    """
 
     def __iter__(self) -> Iterator[str | int]:
         yield self.topic
@@ -67,22 +68,26 @@ class ReplicaRow(msgspec.Struct, frozen=True):
 
 
 class Outcome(StrEnum):
-    """What a running broker does about the damage."""
+    """How a running broker responds to a particular kind of damage."""
 
     STOP = "stops the broker"
-    """Journal, manifest or identity: terms and votes of the broker's replicas may be forgotten."""
+    """The journal (WAL), the manifest or the identity is damaged, so the terms and votes of the broker's
+    replicas may be lost.
+    """
     REPLACE = "needs another replica in its place"
-    """Term and vote of one replica may be forgotten."""
+    """One replica may have lost its term and vote, so it has to be replaced."""
     REPAIR = "is repaired by its peers"
-    """Other replicas are asked for the data."""
+    """The broker fetches the damaged data from other replicas."""
     IGNORE = "is not needed: its content is rebuilt"
-    """An index file: the frames hold the same information."""
+    """An index file is damaged. It is rebuilt from the segment, which holds the same information."""
     SERVE = "stops readers, who can seek past it"
-    """A batch that was written like this to all replicas, so none has a better copy."""
+    """A batch was already malformed when it was written to all replicas, so none of them has a better
+    copy.
+    """
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """One place that is damaged."""
+    """One instance of damage that was found."""
 
     path: str
     position: int
@@ -94,7 +99,7 @@ class Problem(msgspec.Struct, frozen=True):
 
 
 class VerifyReport(msgspec.Struct, frozen=True):
-    """Result of :func:`verify`."""
+    """The result of :func:`verify`."""
 
     broker_id: int | None
     cluster_id: str | None
@@ -103,19 +108,21 @@ class VerifyReport(msgspec.Struct, frozen=True):
     replicas: list[ReplicaRow]
     problems: list[Problem]
     notes: list[str]
-    """Not damage, but worth knowing: a torn tail that the next start will truncate."""
+    """Findings that are not damage but are worth knowing, such as a torn write that the next start will
+    truncate.
+    """
 
 
 async def verify(disk: Disk, through: Mapping[tuple[str, int], int] | None = None) -> VerifyReport:
-    """Check a data directory. No broker may be running in it.
+    """Check a data directory, in which no broker may be running.
 
     Args:
-        disk: rooted at the broker's directory; it is closed at the end.
-        through: (topic, partition) -> the last index that the replica's sha256 covers, to compare replicas of
-            different length. Default: the whole log.
+        disk: A Disk rooted at the broker's directory. It is closed at the end.
+        through: Maps (topic, partition) to the last index to include in the replica's SHA-256, so that
+            replicas of different lengths can be compared. By default, the whole log is included.
 
     Returns:
-        What the directory holds and what is wrong with it.
+        A report of what the directory holds and what is wrong with it.
     """
     try:
         return await _Verifier(disk, through or {}).run()
@@ -124,7 +131,9 @@ async def verify(disk: Disk, through: Mapping[tuple[str, int], int] | None = Non
 
 
 class _Digest:
-    """SHA-256 of a replica's frames up to an index; None: of all."""
+    """Computes the SHA-256 of a replica's encoded entries up to index ``through``, or of all entries if that
+    is None.
+    """
 
     def __init__(self, through: int | None) -> None:
         self._through = through
@@ -191,7 +200,9 @@ class _Verifier:
             await self._check_replica(spec, found, source)
 
     def _check_frames(self, scan: JournalScan) -> None:
-        """Check the crc of each frame in the journal, in addition to that of its record."""
+        """Verify the CRC of each log entry in the journal, in addition to the CRC of the record that contains
+        it.
+        """
         for sequence, record in scan.records():
             if record.kind != RecordKind.ENTRY:
                 continue
@@ -236,7 +247,7 @@ class _Verifier:
         self._rows.append(_row(replica, size, digest.hex()))
 
     async def _check_segment(self, segment: Segment, digest: _Digest) -> int:
-        """Read all frames of a segment; returns their bytes."""
+        """Verify all entries in a segment, and return their total size in bytes."""
         fresh = segment.unread()
         file = await self._disk.open(segment.path)
         try:
@@ -281,8 +292,9 @@ class _Verifier:
         return at
 
     def _check_batch(self, spec: ReplicaSpec, frame: Buffer, path: str, position: int) -> None:
-        """Check that a batch holds as many records as its header says. Leaders check that before they append;
-        those of the first release did not."""
+        """Check that a batch holds as many records as its header says. Leaders now check this before they
+        append, but those of the first release did not.
+        """
         batch = memoryview(frame)[FRAME_HEADER_BYTES:]
         header = BatchHeader.parse(batch)
         try:
@@ -293,7 +305,7 @@ class _Verifier:
             self._add(path, position, what, Outcome.SERVE)
 
     async def _check_index(self, segment: Segment, fresh: Segment) -> None:
-        """Check that the index file agrees with the frames, as far as it goes."""
+        """Check that the index file matches the segment's entries, as far as the index covers them."""
         path = segment.index_path
         try:
             summary, index = await read_index(self._disk, path)
@@ -305,7 +317,7 @@ class _Verifier:
         assert fresh.index is not None
         size = await self._disk.file_size(segment.path)
         if summary.last_index == fresh.last_index:
-            # The first release counted no markers and knew no times of batches.
+            # The first release stored neither marker counts nor batch times.
             comparable = replace(
                 summary,
                 markers=summary.markers or fresh.markers,
@@ -335,7 +347,9 @@ class _Verifier:
                 self._problem(error, Outcome.REPAIR)
 
     async def _check_volumes(self, spec: ReplicaSpec) -> None:
-        """Check the volumes that the replica reads. The next start removes other ones."""
+        """Verify the volume files in the replica's list. Unlisted ones are skipped, because the next start
+        removes them.
+        """
         try:
             listed = await load_volume_list(self._disk, spec.replica_id)
         except RaftlogError as error:
@@ -361,7 +375,7 @@ class _Verifier:
 
 
 def _slots(index: SparseIndex) -> dict[int, tuple[int, int]]:
-    """Position -> (log index, record offset) of each granule."""
+    """Map the file position of each index item to its (log index, record offset)."""
     rows = zip(index.indexes, index.offsets, strict=True)
     return dict(zip(index.positions, rows, strict=True))
 

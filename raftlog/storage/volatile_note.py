@@ -1,9 +1,8 @@
-"""A few bytes that survive the process, but not the machine: a file in ``/dev/shm``.
+"""Stores a few bytes in a file in ``/dev/shm``, where they survive a process crash but not a reboot.
 
-If there is no such folder in memory, or the file is gone, nothing is known, and the caller has to assume
-the worst. The containers of a Kubernetes pod find the folder again when they are restarted. Docker makes a
-new one with each start of a container. systemd may empty it when a user logs out, unless it is a system user
-(``RemoveIPC``).
+If that folder is not memory-backed, or the file is gone, the note is unknown and the caller has to assume the
+worst. Containers in a Kubernetes pod keep the folder across restarts. Docker creates a new one each time a
+container starts. systemd may empty it when a user logs out, unless that is a system user (``RemoveIPC``).
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ _NOTE_BYTES: Final = 16
 
 
 class VolatileNote:
-    """The note of one data directory.
+    """A few bytes in shared memory that belong to one data directory and outlive the broker process.
 
     Args:
-        root: the directory.
-        boot_id: of the system. A note of another boot is not found.
-        key: the directory's own id.
+        root: The data directory.
+        boot_id: The operating system's boot id. Notes from other boots are not found.
+        key: The directory's own random id.
     """
 
     def __init__(self, root: Path, boot_id: str, key: bytes) -> None:
@@ -39,7 +38,7 @@ class VolatileNote:
         self._is_given_up = False
 
     def read(self) -> bytes:
-        """The note; b"" if there is none."""
+        """Return the note, or b"" if there is none."""
         try:
             fd = _open(self._path, 0)
         except OSError:
@@ -50,8 +49,9 @@ class VolatileNote:
             os.close(fd)
 
     def write(self, note: bytes) -> None:
-        """Replace the note. A process that is killed leaves the old one or the new one. If there is no place
-        for notes, nothing happens."""
+        """Replace the note. A killed process leaves either the old note or the new one. Does nothing if
+        shared memory is unavailable.
+        """
         if self._fd < 0:
             if self._is_given_up or not self._create():
                 self._is_given_up = True
@@ -59,39 +59,43 @@ class VolatileNote:
             note += self._owner
         try:
             os.pwrite(self._fd, note, 0)
-        except OSError:  # no memory is left, and an old note would be wrong
+        except OSError:  # Memory is exhausted. Remove the note, because a stale one would be wrong.
             self._is_given_up = True
             self.remove()
 
     def _create(self) -> bool:
-        """Open the file, and remove notes of directories that are gone."""
+        """Open the note's file, after removing the notes of directories that no longer exist. Return False on
+        failure.
+        """
         if not _is_in_memory():
             return False
         try:
             for path in _FOLDER.glob(f"{_PREFIX}*"):
                 _remove_if_orphaned(path)
             self._fd = _open(self._path, os.O_CREAT)
-            fcntl.flock(self._fd, fcntl.LOCK_SH)  # other processes see that it is in use
+            fcntl.flock(self._fd, fcntl.LOCK_SH)  # The lock shows other processes that the note is in use.
         except OSError:
             self.close()
             return False
         return True
 
     def remove(self) -> None:
-        """Remove the note: it is not needed, or not true any more."""
+        """Remove the note, because it is no longer needed or no longer accurate."""
         self.close()
         with contextlib.suppress(OSError):
             self._path.unlink()
 
     def close(self) -> None:
-        """Leave the note to the next process."""
+        """Close the file, but keep the note for the next process."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
 
 def _open(path: Path, flags: int) -> int:
-    """Open a note of this user. OSError: there is none, or it is somebody else's."""
+    """Open a note that belongs to the current user. Raises OSError if it is missing or belongs to another
+    user.
+    """
     fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC | flags, 0o600)
     found = os.fstat(fd)
     if not stat.S_ISREG(found.st_mode) or found.st_uid != os.geteuid():
@@ -101,7 +105,7 @@ def _open(path: Path, flags: int) -> int:
 
 
 def _remove_if_orphaned(path: Path) -> None:
-    """Remove a note whose directory is gone, and which no process has open."""
+    """Remove a note if its data directory is gone and no process has the note open."""
     with contextlib.suppress(OSError):
         fd = _open(path, 0)
         try:
@@ -114,7 +118,9 @@ def _remove_if_orphaned(path: Path) -> None:
 
 
 def _is_in_memory() -> bool:
-    """Whether the folder is a file system in memory. An ordinary one could fail together with the data's."""
+    """Return whether ``/dev/shm`` is memory-backed. A disk-backed folder could fail together with the data's
+    file system.
+    """
     try:
         mounts = [line.split() for line in _MOUNTS.read_text(encoding="utf-8").splitlines()]
     except (OSError, UnicodeDecodeError):

@@ -1,12 +1,15 @@
-"""What a broker has confirmed, noted where neither its own end nor that of its data's file system reaches.
+"""Records how far the journal (WAL) has been confirmed, in a place that survives both a broker crash and a
+failure of the data's file system.
 
-With ``flush="interval"`` entries are confirmed when they are written. A killed process loses none of them,
-because the system still has what it wrote. A file system that shuts itself down after an error, and is
-mounted again, has lost them, although the machine was not restarted. Both look the same in the directory: its
-journal ends somewhere. So before anybody is told of a write, its end is noted with :meth:`Disk.remember`. If
-the journal of an unclean stop ends below that, or nothing is known, entries may be missing.
+With ``flush="interval"``, entries are confirmed as soon as they are written. Killing the process loses none
+of them, because the kernel still has the written data. But if the file system shuts down after an error and
+is remounted, they are lost even though the machine did not reboot. The directory looks the same in both
+cases: the journal simply ends somewhere. The end position of each write is therefore stored with
+:meth:`Disk.remember` before the write is confirmed. If, after an unclean stop, the journal ends below that
+position or the position is unknown, entries may be missing.
 
-The note also tells a torn end of the journal from a damaged one, whatever a topic's setting is.
+The stored position also distinguishes a torn journal end from a damaged one, regardless of any topic's
+settings.
 """
 
 from __future__ import annotations
@@ -21,14 +24,16 @@ _NOTE: Final = struct.Struct(">QQ")
 
 
 class Confirmed(NamedTuple):
-    """Positions of the unbounded journal."""
+    """The journal (WAL) positions up to which a broker had written and synced data."""
 
     written: int
-    """Nothing above it was confirmed. UNSOUND: what was written may be lost, whatever reads return."""
+    """No data above this position was confirmed. The value UNSOUND means that written data may be lost, even
+    if reads still return it.
+    """
     synced: int
-    """Everything below it was synced."""
+    """All data below this position was synced."""
     is_dropped: bool = False
-    """A start that was interrupted has dropped the end of that, perhaps."""
+    """True if an interrupted start may already have truncated the end of the synced data."""
 
     def encode(self) -> bytes:
         return _NOTE.pack(self.written, self.synced)
@@ -38,8 +43,9 @@ UNSOUND: Final = (1 << 64) - 1
 
 
 async def recall_confirmed(disk: Disk, manifest: Manifest) -> Confirmed | None:
-    """What the last process on this directory has confirmed; None if that is not known. After a clean stop,
-    the manifest says it."""
+    """Return the journal (WAL) positions that the previous process in this directory confirmed, or None if
+    they are unknown. After a clean stop, they come from the manifest.
+    """
     note = await disk.recall(manifest.disk_id)
     if manifest.clean and manifest.journal_end:
         written = synced = manifest.journal_end

@@ -1,10 +1,11 @@
-"""The journal's files: what each is still needed for, and which can be removed.
+"""Tracks which journal (WAL) files are still needed, and removes the others.
 
-A file is needed while it holds an entry of some replica above that replica's durable checkpoint. Files that
-recovery found are kept until this process has a durable file of its own, because only that one is certain to
-begin with the checkpoints, and so the terms and votes, of all replicas. Files are removed oldest first. The
-last one removed is kept for reuse: its blocks are already allocated and written, which makes syncs cheaper
-than in a new file.
+A file is needed while it holds an entry above the durable checkpoint of that entry's replica. Files found by
+recovery are kept until this process has a durable file of its own. Only that file is guaranteed to start with
+the checkpoints, and thus the terms and votes, of all replicas.
+
+Files are removed oldest first. The most recently released file is kept for reuse, because its blocks are
+already allocated and written, which makes syncs cheaper than in a new file.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from raftlog.storage.replica_log import ReplicaLog
 
 @dataclass(slots=True)
 class JournalFile:
-    """A journal file, and per replica the highest index for which it is needed."""
+    """One journal (WAL) file, and the highest index for which each replica needs it."""
 
     sequence: int
     base: int
@@ -31,12 +32,12 @@ class JournalFile:
 
 
 class JournalFiles:
-    """The journal's files, oldest first.
+    """The list of journal (WAL) files, oldest first.
 
     Args:
-        logs: the replicas, by id.
-        sequence: sequence number of the first new file.
-        old: (sequence, base, needed) of the files that recovery found, oldest first.
+        logs: The replicas' logs, by replica id.
+        sequence: The sequence number of the first new file.
+        old: (sequence, base, needed) of each file that recovery found, oldest first.
     """
 
     def __init__(
@@ -52,7 +53,7 @@ class JournalFiles:
         self._first_sequence = sequence
         self._files = [JournalFile(s, b, None, needed) for s, b, needed in old]
         self._spare: int | None = None
-        """Sequence number of the file before the oldest one, kept for reuse."""
+        """The sequence number of the released file that is kept for reuse, or None if there is none."""
         self._names = asyncio.Lock()
         self._checkpointed = {replica_id: log.flushed_index for replica_id, log in logs.items()}
 
@@ -61,16 +62,18 @@ class JournalFiles:
 
     @property
     def oldest(self) -> JournalFile:
-        """The file that is removed next."""
+        """The oldest journal file, which is the next to be removed."""
         return self._files[0]
 
     @property
     def sequence(self) -> int:
-        """Sequence number of the newest durable file; 0 without one."""
+        """The sequence number of the newest durable file, or 0 if there is none."""
         return self._files[-1].sequence if self._files else 0
 
     async def create(self, base: int) -> JournalFile:
-        """Make the next file. Call :meth:`add` once it is durable."""
+        """Create the next journal file, reusing the spare one if possible. Call :meth:`add` once the file is
+        durable.
+        """
         sequence = self.sequence + 1 if self._files else self._first_sequence
         path = journal_path(sequence)
         async with self._names:
@@ -79,12 +82,13 @@ class JournalFiles:
                 self._spare = None
         try:
             file = await self._disk.open(path, create=True, allocate=self._config.journal_bytes)
-        except StorageFull:  # some records may still fit, among them those that free space
+        # Continue without preallocation. Some records may still fit, including those that free space.
+        except StorageFull:
             file = await self._disk.open(path, create=True)
         return JournalFile(sequence, base, file)
 
     def add(self, file: JournalFile) -> None:
-        """The file is durable."""
+        """Add a new file to the list, once it is durable."""
         self._files.append(file)
 
     def close(self) -> None:
@@ -96,35 +100,40 @@ class JournalFiles:
     # -- what they are needed for ----------------------------------------------------------------------------
 
     def mark_needed(self, file: JournalFile, replica_id: int, first: int, last: int) -> None:
-        """``file`` now holds entries [first, last]; earlier files are needed only below ``first``."""
+        """Record that ``file`` now holds the replica's entries [first, last], so that earlier files are
+        needed only for entries below ``first``.
+        """
         for older in self._files:
             if older is not file and older.needed.get(replica_id, 0) >= first:
                 older.needed[replica_id] = first - 1
         file.needed[replica_id] = last
 
     def on_checkpoint(self, replica_id: int, index: int) -> None:
-        """A checkpoint at ``index`` is durable: the replica's entries up to there are not needed."""
+        """Record that a checkpoint at ``index`` is durable, so the journal no longer needs the replica's
+        entries up to that index.
+        """
         self._checkpointed[replica_id] = max(index, self._checkpointed.get(replica_id, 0))
 
     def forget(self, replica_id: int) -> None:
-        """No file is needed for this replica any more."""
+        """Record that this replica no longer needs any journal file."""
         for file in self._files:
             file.needed.pop(replica_id, None)
 
     # -- letting go ------------------------------------------------------------------------------------------
 
     def can_release(self) -> bool:
-        """Whether the oldest file is no longer needed."""
+        """Return whether the oldest file is no longer needed."""
         files = self._files
         return len(files) > 1 and files[-1].file is not None and self._is_unneeded(files[0])
 
     async def release_unneeded(self) -> None:
-        """Remove the oldest files that are no longer needed, one after another, so that a crash never leaves
-        a gap in the sequence numbers."""
+        """Remove the oldest files that are no longer needed. They are removed one at a time, so that a crash
+        never leaves a gap in the sequence numbers.
+        """
         while self.can_release():
             async with self._names:
                 if not self.can_release():
-                    return  # another caller was faster
+                    return  # A concurrent caller released the file while we waited for the lock.
                 if self._spare is not None:
                     await self._disk.remove(journal_path(self._spare))
                 file = self._files.pop(0)

@@ -1,13 +1,14 @@
-"""Encoding of the journal: the header of a file, and its records.
+"""Encodes and decodes the journal (WAL): its file headers and its records.
 
-A record (big endian)::
+A record has this layout (big endian)::
 
     0        4     8          16     17           25
     | length | crc | position | kind | replica id | body …
 
-``length`` counts the whole record; ``crc`` is CRC-32C over everything from ``position`` on. ``position`` is
-where the record begins in the unbounded journal, not counting file headers. A record is valid only at its own
-position, so old records in a reused file are never taken for current ones.
+``length`` is the size of the whole record. ``crc`` is the CRC-32C of everything from ``position`` on.
+``position`` is where the record starts in the concatenation of all journal files, not counting file headers.
+A record is valid only at its own position, so stale records in a reused file are never mistaken for current
+ones.
 """
 
 from __future__ import annotations
@@ -41,7 +42,9 @@ _SYNC_MARK = struct.Struct(">Q")
 _WHOLE_SYNC_MARK = struct.Struct(">QBQQ")
 _HARD_STATE = struct.Struct(">QQQ")
 _WHOLE_HARD_STATE = struct.Struct(">QBQQQQ")
-"""With _AFTER_CRC in front, because every write has one of each."""
+"""The ``_WHOLE_`` structs include the ``_AFTER_CRC`` header fields. This saves a pack call for SYNC_MARK and
+HARD_STATE records, which occur in every write.
+"""
 _LOCATION = struct.Struct(">QQQ")
 _CHECKPOINT = struct.Struct(">QQQQQIQQQ")
 SYNC_MARK_BYTES: Final = RECORD_HEADER_BYTES + _SYNC_MARK.size
@@ -49,57 +52,66 @@ CHECKPOINT_BYTES: Final = RECORD_HEADER_BYTES + _CHECKPOINT.size
 HARD_STATE_BYTES: Final = RECORD_HEADER_BYTES + _HARD_STATE.size
 ENTRY_REF_BYTES: Final = RECORD_HEADER_BYTES + FRAME_HEADER_BYTES + _LOCATION.size
 _RECORD_BYTES_MAX: Final = (1 << 26) + 256
-"""Limit for the length of a record: the largest frame and the record's header."""
+"""The maximum length of a record: the largest log entry plus the record's header."""
 
 
 class RecordKind(IntEnum):
-    """What a record's body is."""
+    """The type of a journal (WAL) record, which determines the layout of its body."""
 
     SYNC_MARK = 1
-    """Synced position, u64: every byte of the journal below it was durable before this record was written.
-    Every write begins with one. A write that is synced also ends with one, whose replica id is WRITE_END."""
+    """The body is the synced position (u64): every journal byte below it was durable before this record was
+    written. Every write starts with a SYNC_MARK. A synced write also ends with one, whose replica id is
+    WRITE_END.
+    """
     HARD_STATE = 2
-    """Term, vote, commit: u64 each."""
+    """The body is the replica's term, vote and commit index (u64 each)."""
     ENTRY = 3
-    """A log frame. It truncates the replica's log at its own index."""
+    """The body is an encoded log entry (frame). It truncates the replica's log at its own index."""
     ENTRY_REF = 4
-    """Header of a log frame that was written to a segment; then base index, base offset and position (u64
-    each)."""
+    """Refers to a large entry that was written directly to a segment. The body is the entry's frame header,
+    followed by the segment's base index and base offset and the position in that segment (u64 each).
+    """
     CHECKPOINT = 5
-    """Term, vote, commit; then of the last entry that the replica's segments hold durably: index (u64), term
-    (u64), crc (u32), the record offset after it (u64) and its leader_time_ms (u64); and the base index (u64)
-    of the first segment. The journal's entries up to that last entry are no longer needed."""
+    """Records that the journal no longer needs a replica's entries up to the last one that is durable in its
+    segments.
+
+    The body starts with term, vote and commit index. Next come that last entry's index (u64), term (u64) and
+    crc (u32), the record offset after it (u64), and its leader_time_ms (u64). The base index of the first
+    segment (u64) comes last.
+    """
     RESET = 6
-    """As CHECKPOINT, for a log that is empty after that last entry, because a snapshot from the leader has
-    replaced it. Earlier records in the journal do not belong to the replica any more."""
+    """Like CHECKPOINT, but the log has been replaced by a snapshot from the leader and is now empty. The
+    replica's earlier journal records no longer apply.
+    """
     ENTRY_REF_AGAIN = 7
-    """A repeated ENTRY_REF, for a frame that had been synced when this record was written. If that frame is
-    invalid, it is damaged and not torn, wherever this record is."""
+    """A copy of an ENTRY_REF whose entry was already synced when this record was written. If that entry is
+    invalid, the cause is damage and not a torn write, wherever this record is in the journal.
+    """
 
 
 ENTRY: Final = int(RecordKind.ENTRY)
 WRITE_END: Final = 1
 _HARD_STATE_KIND: Final = int(RecordKind.HARD_STATE)
-# Plain integers for code that runs with every batch: looking up an enum member takes longer than using it.
+# The record kinds above are plain integers for the hot path, where an enum lookup costs more than its use.
 
 
 @dataclass(frozen=True, slots=True)
 class FileHeader:
-    """Header of a journal file."""
+    """The header of a journal (WAL) file."""
 
     disk_id: bytes
     sequence: int
     base: int
-    """Position of the file's first record in the unbounded journal. Everything below it is durable."""
+    """The journal position of the file's first record. Everything below this position is durable."""
 
 
 def journal_path(sequence: int) -> str:
-    """Path of the journal file with this sequence number."""
+    """Return the path of the journal file with this sequence number."""
     return f"{JOURNAL_FOLDER}/{sequence:016x}.log"
 
 
 def parse_journal_name(name: str) -> int | None:
-    """Sequence number of a journal file's name; None for another name."""
+    """Return the sequence number in a journal file's name, or None if the name is not a journal file's."""
     stem, dot, suffix = name.partition(".")
     if suffix != "log" or not dot or len(stem) != 16:
         return None
@@ -116,7 +128,7 @@ def encode_file_header(header: FileHeader) -> bytes:
 
 
 def decode_file_header(data: Buffer) -> FileHeader | None:
-    """Decode a file's header; None if the bytes are not a valid one."""
+    """Decode the header of a journal file, or return None if it is invalid."""
     if len(data) < FILE_HEADER_BYTES:
         return None
     magic, version, disk_id, sequence, base = _FILE_HEADER.unpack_from(data)
@@ -127,7 +139,7 @@ def decode_file_header(data: Buffer) -> FileHeader | None:
 
 
 def record_head(position: int, kind: int, replica_id: int, body: Buffer) -> bytes:
-    """The header of a record; the caller writes ``body`` right after it."""
+    """Return the header of a record. The caller must write ``body`` directly after it."""
     after = _AFTER_CRC.pack(position, kind, replica_id)
     return _LENGTH_CRC.pack(RECORD_HEADER_BYTES + len(body), crc32c(body, crc32c(after))) + after
 
@@ -151,7 +163,7 @@ def encode_hard_state(position: int, replica_id: int, state: HardState) -> bytes
 def encode_entry_ref(
     position: int, replica_id: int, entry: Entry, place: FrameLocation, *, synced: bool = False
 ) -> bytes:
-    """Encode an ENTRY_REF record; with ``synced``, an ENTRY_REF_AGAIN."""
+    """Encode an ENTRY_REF record, or an ENTRY_REF_AGAIN record if ``synced`` is set."""
     body = bytes(entry.frame[:FRAME_HEADER_BYTES]) + _LOCATION.pack(*place)
     kind = RecordKind.ENTRY_REF_AGAIN if synced else RecordKind.ENTRY_REF
     return _record(position, kind, replica_id, body)
@@ -160,7 +172,7 @@ def encode_entry_ref(
 def encode_checkpoint(
     position: int, replica_id: int, checkpoint: Checkpoint, kind: RecordKind = RecordKind.CHECKPOINT
 ) -> bytes:
-    """Encode a CHECKPOINT record, or a RESET."""
+    """Encode a CHECKPOINT or RESET record."""
     state = checkpoint.hard_state
     body = _CHECKPOINT.pack(
         state.term,
@@ -195,7 +207,7 @@ def decode_checkpoint(body: Buffer) -> Checkpoint:
 
 
 class Record(NamedTuple):
-    """A valid record of a file."""
+    """A valid record read from a journal (WAL) file."""
 
     position: int
     kind: int
@@ -206,13 +218,13 @@ class Record(NamedTuple):
 def scan_records(
     data: memoryview, base: int, *, end: int | None = None, check: bool = True
 ) -> Iterator[Record]:
-    """Yield the records of one file, up to the first invalid one.
+    """Yield the records of one journal file, stopping at the first invalid one.
 
     Args:
-        data: the whole file.
-        base: position of its first record.
-        end: stop at this position of the unbounded journal.
-        check: verify the crcs.
+        data: The whole content of the file.
+        base: The journal position of the file's first record.
+        end: The journal position at which to stop.
+        check: If True, verify the CRCs.
     """
     at = FILE_HEADER_BYTES
     shift = base - FILE_HEADER_BYTES
@@ -229,7 +241,9 @@ def scan_records(
 
 
 def record_begins(data: Buffer, at: int, position: int) -> bool:
-    """Whether the bytes at ``at`` look like a record of this position; its crc is not checked."""
+    """Return whether the bytes at ``at`` look like the start of a record with this journal position. The CRC
+    is not checked.
+    """
     if at + RECORD_HEADER_BYTES > len(data):
         return False
     found: int = _RECORD.unpack_from(data, at)[2]
@@ -241,15 +255,21 @@ _ZEROS: Final = bytes(256 * 1024)
 
 
 def find_sync_marks(data: bytes, start: int) -> Iterator[tuple[int, int, int]]:
-    """Yield (place in the file, position, synced position) of each SYNC_MARK with a valid crc from ``start``
-    on, even among invalid bytes. The caller decides whether the position is right."""
+    """Search ``data`` from ``start`` for SYNC_MARK records with a valid CRC, even among invalid bytes.
+
+    Yields (file position, journal position, synced position). The caller must check whether the journal
+    position is plausible.
+    """
     for at, record in find_records(data, start, RecordKind.SYNC_MARK):
         yield at, record.position, decode_sync_mark(record.body)
 
 
 def find_records(data: bytes, start: int, wanted: RecordKind) -> Iterator[tuple[int, Record]]:
-    """Yield (place in the file, record) of each SYNC_MARK or HARD_STATE with a valid crc from ``start`` on,
-    even among invalid bytes. The caller decides whether the position is right."""
+    """Search ``data`` from ``start`` for records of kind ``wanted`` (SYNC_MARK or HARD_STATE) with a valid
+    CRC, even among invalid bytes.
+
+    Yields (file position, record). The caller must check whether the record's journal position is plausible.
+    """
     length = _LENGTHS[wanted]
     pattern = _U32.pack(length)
     end = _end_of_content(data, start)
@@ -264,8 +284,11 @@ def find_records(data: bytes, start: int, wanted: RecordKind) -> Iterator[tuple[
 
 
 def _end_of_content(data: bytes, start: int) -> int:
-    """A place behind which there are only zeros. Most of a journal is allocated and not yet written, and to
-    compare blocks of it takes a small part of the time that a search takes."""
+    """Return a position after which ``data`` contains only zeros.
+
+    Most of a journal file is preallocated and unwritten, and comparing whole blocks with zeros is much faster
+    than searching them.
+    """
     end, size = len(data), len(_ZEROS)
     while end - size >= start and data[end - size : end] == _ZEROS:
         end -= size

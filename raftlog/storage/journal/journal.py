@@ -1,23 +1,23 @@
-"""The journal's writer: group commit, new files, and giving up old ones.
+"""Writes the journal (WAL): group commit, rolling to new files, and releasing old ones.
 
-Everything that is submitted during a write goes into the next one: one gathered write and one sync, plus a
-sync for each segment that got a large frame. If all replicas in it allow that, the sync comes later (see
-:mod:`raftlog.storage.journal.unsynced_writes`). One write is under way at a time. An ordinary one takes one
-call to the disk and one callback. Everything that takes several steps (a new file, large frames, a full
-device) runs in a task. A write in the file::
+Only one write is in flight at a time. Everything submitted during a write goes into the next one, which costs
+one vectored write and one sync, plus one sync for each segment that received a large entry. If all replicas
+in a write allow it, the sync is deferred (see :mod:`raftlog.storage.journal.unsynced_writes`). An ordinary
+write takes one call to the disk and one callback. Anything that needs several steps (a new file, large
+entries, a full device) runs in a task. A write has this layout::
 
     | SYNC_MARK | HARD_STATE? ENTRY ENTRY_REF … (of each append, in order) | copies | checkpoints due | end |
 
-The *end* is there if the write is synced: all new terms and votes again, and another SYNC_MARK (see
-:mod:`raftlog.storage.journal.scan`).
+The *end* is present only if the write is synced. It repeats all new terms and votes, and adds another
+SYNC_MARK (see :mod:`raftlog.storage.journal.scan`).
 
-In the first write to a file, checkpoints of all replicas follow the SYNC_MARK. So earlier files are needed
-only for entries that are not flushed yet (see :mod:`raftlog.storage.journal.files`).
+In the first write to a file, the SYNC_MARK is followed by checkpoints of all replicas. Earlier files are
+therefore needed only for entries that have not been flushed yet (see :mod:`raftlog.storage.journal.files`).
 
-If the device is full, the whole write is repeated at the same place: what the system has not accepted cannot
-be lost by a sync. After any other error nothing is repeated, above all not after a failed sync, because
-everything that it covered may be lost, and so may later writes to this file. The store has then failed, and
-the next start writes to other files what it finds (see :mod:`raftlog.storage.recovery.rewrite_unsynced`).
+If the device is full, the whole write is retried at the same position. This is safe, because a sync cannot
+lose data that the kernel never accepted. No other error is retried, least of all a failed sync, because
+everything that it covered may be lost, and so may later writes to the same file. The store has then failed,
+and the next start rewrites what it finds to new files (see :mod:`raftlog.storage.recovery.rewrite_unsynced`).
 """
 
 from __future__ import annotations
@@ -63,23 +63,23 @@ class _PendingAppend:
     direct: dict[int, Segment] | None
     done: Done
     size: int
-    """Bytes of its frames."""
+    """The total size of the appended entries in bytes."""
     written: int
-    """Bytes that it takes in the journal."""
+    """The number of bytes that the append occupies in the journal (WAL)."""
     since: float
 
 
 class Journal:
-    """Writes the journal of one broker; see the module.
+    """Writes the journal (WAL) of one broker. The module docstring describes how.
 
     Args:
-        logs: the replicas, by id; the store adds and removes them.
-        unrecovered: the damaged replicas, likewise.
-        sequence, base: of the file that the first write begins.
-        old: (sequence, base, needed) of the files that recovery found, oldest first.
-        on_fault: called with StorageFull, StorageFailed, or None once all is well again.
-        on_durable: called after each sync.
-        on_roll: called when a new file was begun.
+        logs: The running replicas' logs, by replica id. The store adds and removes them.
+        unrecovered: The damaged replicas, by replica id. The store maintains these too.
+        sequence, base: The sequence number and starting position of the file that the first write creates.
+        old: (sequence, base, needed) of each file that recovery found, oldest first.
+        on_fault: Called with StorageFull or StorageFailed, and with None once the fault has cleared.
+        on_durable: Called after each sync.
+        on_roll: Called after a new file has been started.
     """
 
     def __init__(
@@ -106,13 +106,15 @@ class Journal:
         for replica_id, damaged in unrecovered.items():
             self._files.on_checkpoint(replica_id, damaged.checkpoint.index)
         self._position = base
-        """Where the next write begins."""
+        """The journal position at which the next write starts."""
         self._synced = base
         """Everything below this position is durable."""
         self._unsynced = UnsyncedWrites()
         self._sync_timer: asyncio.TimerHandle | None = None
         self._sync_at = 0.0
-        """When it ends. uvloop's timers do not know that if they end at once."""
+        """When the sync timer fires. It is stored here because uvloop's handle does not report the time of a
+        timer that is due immediately.
+        """
         self._on_fault = on_fault
         self._on_durable = on_durable
         self._on_roll = on_roll
@@ -126,9 +128,11 @@ class Journal:
         self._running_waiters: list[asyncio.Future[None]] = []
         self._loop = asyncio.get_running_loop()
         self._busy = True
-        """A write is under way (or the journal was not started, or has stopped)."""
+        """True while a write is in flight, and also before the journal has started and after it has
+        stopped.
+        """
         self._advance_scheduled = False
-        """:meth:`_advance` will be called at the end of this turn of the loop."""
+        """True if a call of :meth:`_advance` is already scheduled on the event loop."""
         self._mark_timer: asyncio.TimerHandle | None = None
         self._sync_mark_due = False
         self._is_marked = True
@@ -136,29 +140,34 @@ class Journal:
         self._closing = False
         self._stopped: asyncio.Future[None] = self._loop.create_future()
         self._task: asyncio.Task[None] | None = None
-        """Writes what takes several steps."""
+        """The task that performs a multi-step write, if any."""
         self.failed: RaftlogError | None = None
         self.pending_bytes = 0
         self.write_count = 0
-        """Number of writes so far. What is appended now belongs to the next one."""
+        """The number of writes so far. Anything appended now belongs to the next write."""
 
     # -- for the store ---------------------------------------------------------------------------------------
 
     def note_confirmed(self) -> None:
-        """Note up to where the journal is written and synced. Only then may anybody be told."""
+        """Record how far the journal is written and synced. This must happen before any write is
+        confirmed.
+        """
         self._disk.remember(Confirmed(self._position, self._synced).encode())
 
     def start(self) -> None:
-        """Start writing, on the running loop, with a new file."""
+        """Start writing to a new file, on the running event loop."""
         self._sync_mark_due = True
         self._busy = False
         self._schedule_advance()
         self._mark_timer = self._loop.call_later(self._config.idle_sync_mark_seconds, self._on_idle)
 
     def submit(self, log: ReplicaLog, append: Append, direct: dict[int, Segment] | None, done: Done) -> int:
-        """Queue an append whose entries are in ``log`` already, for :meth:`start_write`. ``done`` is called
-        once it is durable; for a replica with ``flush_interval_ms``, once it is written. Returns the bytes of
-        its frames."""
+        """Queue an append for the next :meth:`start_write`, and return the size of its entries in bytes. The
+        entries must already be in ``log``.
+
+        ``done`` is called once the append is durable or, for a replica with ``flush_interval_ms``, once it is
+        written.
+        """
         size, written = 0, HARD_STATE_BYTES
         for entry in append.entries:
             size += len(entry.frame)
@@ -172,13 +181,14 @@ class Journal:
         return size
 
     def start_write(self) -> None:
-        """Write the queue. If a write is under way, the queue becomes the next one."""
+        """Start writing the queued appends. If a write is in flight, they go into the next one."""
         if self._queue and not self._busy:
             self._advance()
 
     def checkpoint_due(self, log: ReplicaLog) -> None:
-        """The replica's flushed index has grown: write a checkpoint with the next write, or at once if old
-        files might be removed then."""
+        """Schedule a checkpoint for a replica whose flushed index has advanced. It goes into the next synced
+        write, or is written immediately if that might allow old files to be removed.
+        """
         self._due_checkpoints[log.spec.replica_id] = log
         if len(self._files) > 1:
             self._schedule_advance()
@@ -187,7 +197,7 @@ class Journal:
         """Write checkpoints of these replicas now, and return when they are durable.
 
         Raises:
-            StorageFailed: the journal has failed.
+            StorageFailed: The journal has failed.
         """
         if self.failed is not None:
             raise self.failed
@@ -199,30 +209,31 @@ class Journal:
         await waiter
 
     async def reset(self, log: ReplicaLog) -> None:
-        """Record that ``log`` is empty after a snapshot, and return when that is durable. Nothing of this log
-        may be queued before, and nothing may be appended to it meanwhile.
+        """Record that ``log`` was replaced by a snapshot and is empty, and return when that record is
+        durable. No append for this log may be queued already, or be submitted until this returns.
 
         Raises:
-            StorageFailed: the journal has failed.
+            StorageFailed: The journal has failed.
         """
         self._resets[log.spec.replica_id] = log
         await self.checkpoint(())
 
     def fail(self, error: RaftlogError) -> None:
-        """Accept nothing more, because another part of the store has failed."""
+        """Reject all further writes, because another part of the store has failed."""
         self._fail(error)
         self._schedule_advance()
 
     def forget(self, replica_id: int) -> None:
-        """The replica was removed: no file is needed for it."""
+        """Drop all state of a removed replica, so that no journal file is kept for it."""
         self._files.forget(replica_id)
         self._due_checkpoints.pop(replica_id, None)
         self._resets.pop(replica_id, None)
         self._copies.pop(replica_id, None)
 
     def copy_from_oldest_file(self) -> None:
-        """If there are too many files, copy the entries that keep the oldest one, which are not committed
-        yet, to the newest file."""
+        """If there are too many journal files, copy the uncommitted entries that pin the oldest file to the
+        newest one.
+        """
         if len(self._files) <= self._config.journal_files_max or self.failed is not None:
             return
         for replica_id in self._files.oldest.needed:
@@ -235,7 +246,7 @@ class Journal:
 
     @property
     def oldest_pending_since(self) -> float | None:
-        """Loop time of the oldest append that is not confirmed yet."""
+        """The loop time at which the oldest unconfirmed append was submitted, or None if there is none."""
         for items in (self._running, self._queue):
             if items:
                 return items[0].since
@@ -243,21 +254,21 @@ class Journal:
 
     @property
     def position(self) -> int:
-        """Where the next write begins."""
+        """The journal position at which the next write starts."""
         return self._position
 
     @property
     def sequence(self) -> int:
-        """Sequence number of the newest durable file."""
+        """The sequence number of the newest durable file."""
         return self._files.sequence
 
     @property
     def files(self) -> JournalFiles:
-        """The files that are still needed."""
+        """The journal files that are still needed."""
         return self._files
 
     async def close(self) -> None:
-        """Write the queue, sync everything, then stop."""
+        """Write the queued appends, sync everything, and stop."""
         self._closing = True
         self._cancel_timers()
         self._schedule_advance()
@@ -266,7 +277,7 @@ class Journal:
         self._files.close()
 
     async def abort(self) -> None:
-        """Stop without writing the queue and without calling anybody back."""
+        """Stop without writing the queued appends and without calling their callbacks."""
         self._closing = True
         self._cancel_timers()
         self._stopped.cancel()
@@ -280,13 +291,15 @@ class Journal:
     # -- one write after another -----------------------------------------------------------------------------
 
     def _schedule_advance(self) -> None:
-        """Call :meth:`_advance` at the end of this turn of the loop."""
+        """Schedule a call of :meth:`_advance` on the event loop, unless one is scheduled or a write is in
+        flight.
+        """
         if not self._busy and not self._advance_scheduled:
             self._advance_scheduled = True
             self._loop.call_soon(self._advance)
 
     def _advance(self) -> None:
-        """Begin the next write, if there is anything to write."""
+        """Start the next write, if there is anything to write."""
         self._advance_scheduled = False
         if self._busy or self._stopped.done() or self.failed is not None:
             return
@@ -296,7 +309,7 @@ class Journal:
             if self._unsynced.due is None:
                 self._stopped.set_result(None)
                 return
-            self._sync_mark_due = True  # for the last sync
+            self._sync_mark_due = True  # Force one final sync before stopping.
         self._busy = True
         file = self._current
         if file is None or self._is_full(file):
@@ -305,8 +318,11 @@ class Journal:
             self._write(file)
 
     def _write(self, file: JournalFile, *, header: bytes = b"") -> None:
-        """Write the queue, and sync it unless that may wait. Nothing runs between the last append and this,
-        so the logs in memory are as the write leaves them."""
+        """Write the queued appends, and sync them unless the sync may be deferred.
+
+        The write takes the whole queue in one synchronous step, so the in-memory logs match exactly what the
+        journal holds after it.
+        """
         self._running, self._queue = self._queue, self._running
         at = FILE_HEADER_BYTES + self._position - file.base
         now = self._loop.time()
@@ -330,7 +346,9 @@ class Journal:
         now: float,
         error: BaseException | None,
     ) -> None:
-        """The disk has finished an ordinary write, whose first part is the journal's."""
+        """Handle the completion of an ordinary write. ``parts[0]`` is the write to the journal file
+        itself.
+        """
         if self._stopped.done() or self.failed is not None:
             return
         if error is None:
@@ -348,19 +366,21 @@ class Journal:
     async def _fail_on_error(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         try:
             await work()
-        except Exception as error:  # noqa: BLE001 - or no write would follow, unnoticed
+        except Exception as error:  # noqa: BLE001 - otherwise writes would stop silently
             if not self._stopped.done():
                 self._fail(error)
 
     async def _roll(self) -> None:
-        """Begin a new file. Its header says that everything below its base is durable."""
+        """Start a new journal file. Earlier writes are synced first, because the new file's header promises
+        that everything below its base is durable.
+        """
         if self._unsynced.due is not None:
             await self._retry_with_unsynced(self._disk.commit)
             self._synced = self._position
             self._unsynced.clear()
         file = await self._retry(lambda: self._files.create(self._position))
         if self.failed is not None:
-            return  # the store has failed meanwhile: checkpoints would describe what was given up
+            return  # The store failed in the meantime, so checkpoints would describe abandoned writes.
         self._write(file, header=encode_file_header(FileHeader(self._disk_id, file.sequence, file.base)))
 
     def _build(self, items: list[_PendingAppend], *, first: bool, now: float) -> JournalWrite:
@@ -392,7 +412,7 @@ class Journal:
             or (self._unsynced.due is not None and now >= self._unsynced.due)
         ):
             write.sync = True
-        if write.sync:  # otherwise checkpoints can wait: they would need one
+        if write.sync:  # Checkpoints need a sync, so they wait for a write that is synced anyway.
             due, self._due_checkpoints = self._due_checkpoints, {}
             for log in due.values():
                 write.add_checkpoint(log)
@@ -404,7 +424,9 @@ class Journal:
         return write
 
     def _finish(self, file: JournalFile, write: JournalWrite) -> None:
-        """It is written, and synced unless that may wait: call back who waits for it."""
+        """Complete a write that has been written and, unless deferred, synced: update the bookkeeping and
+        notify the waiters.
+        """
         self._position = write.position
         for segment, _, _ in write.direct:
             segment.header_written = True
@@ -418,7 +440,7 @@ class Journal:
         for log in write.resets:
             self._files.forget(log.spec.replica_id)
         for replica_id, first, last in write.entries:
-            # Only now: before, earlier files had the only copy of these entries.
+            # This must wait until now, because earlier files held the only copy of these entries.
             if replica_id in self._logs or replica_id in self._unrecovered:
                 self._files.mark_needed(file, replica_id, first, last)
         for log, index in write.checkpoints:
@@ -479,8 +501,9 @@ class Journal:
     # -- writing ---------------------------------------------------------------------------------------------
 
     async def _write_in_steps(self, file: JournalFile, part: Write, write: JournalWrite, now: float) -> None:
-        """Carry out a write whose large frames begin a segment, whose sync covers earlier ones, or that did
-        not fit on the device."""
+        """Perform a write that needs several steps: its large entries open a new segment, its sync must cover
+        earlier writes, or it did not fit on the device.
+        """
         parts: list[Write] = []
 
         async def attempt(before: list[Write]) -> None:
@@ -498,8 +521,9 @@ class Journal:
         self._finish(file, write)
 
     def _add_unsynced(self, parts: list[Write], write: JournalWrite, now: float) -> None:
-        """Something was written without a sync: make sure that a sync follows in time, and before much waits
-        for it in memory."""
+        """Track a write whose sync was deferred. Schedule a sync within the flush interval, or at once if too
+        much data is waiting for it in memory.
+        """
         self._unsynced.add(parts, now + write.interval_ms / 1000)
         if self._unsynced.size >= self._config.unflushed_bytes_max // 2:
             self._unsynced.due = now
@@ -512,12 +536,13 @@ class Journal:
         return used > 0 and FILE_HEADER_BYTES + used + coming > self._config.journal_bytes
 
     async def _retry_with_unsynced(self, attempt: Callable[[list[Write]], Awaitable[None]]) -> None:
-        """As :meth:`_retry`, for a write whose sync covers earlier writes too: ``attempt`` gets their
-        files."""
+        """Call :meth:`_retry` for a write whose sync must also cover earlier unsynced writes. ``attempt``
+        receives the files of those writes.
+        """
         await self._retry(lambda: attempt(self._unsynced.files()))
 
     async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Call ``attempt`` until the device has space."""
+        """Call ``attempt``, and retry with backoff for as long as the device is full."""
         delay = self._config.retry_seconds
         full = False
         while True:
@@ -542,7 +567,7 @@ class Journal:
         return bool(self._waiters or self._copies or (self._due_checkpoints and len(self._files) > 1))
 
     def _schedule_sync(self) -> None:
-        """Set a timer for the sync that unsynced writes need, in case no other write causes it."""
+        """Set a timer for the deferred sync, in case no other write triggers a sync first."""
         due = self._unsynced.due
         assert due is not None
         if self._sync_timer is None or self._sync_at > due:
@@ -556,7 +581,7 @@ class Journal:
         if self._unsynced.due is None:
             return
         if self._loop.time() < self._unsynced.due:
-            self._schedule_sync()  # another sync came first
+            self._schedule_sync()  # Another sync came first, and the next deadline is later.
             return
         self._sync_mark_due = True
         self._schedule_advance()
@@ -567,7 +592,9 @@ class Journal:
                 timer.cancel()
 
     def _on_idle(self) -> None:
-        """Once nothing was written for a while, record with a SYNC_MARK that the last write was synced."""
+        """When the journal has been idle for a while, write a SYNC_MARK to prove that the last write was
+        synced.
+        """
         loop = self._loop
         due = self._last_write + self._config.idle_sync_mark_seconds
         if not self._is_marked and not self._queue and not self._running and loop.time() >= due:

@@ -1,4 +1,4 @@
-"""One write of the journal, as it is put together."""
+"""Assembles the records of one journal (WAL) write."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ from raftlog.storage.segments.segment import Segment
 
 
 class JournalWrite:
-    """The records of one write, in order.
+    """The records of one journal (WAL) write, in order.
 
     Args:
-        position: where the write begins in the unbounded journal.
+        position: The journal position at which the write starts.
 
     Attributes:
-        position: where the write ends.
-        buffers: its bytes.
-        direct: large frames that go to their segments instead: (segment, position, frame).
-        resets: replicas whose logs become empty after a snapshot.
-        promises: (by id) replicas whose term or vote changes.
-        entries: (replica id, first index, last index) of its entries.
-        checkpoints: (log, flushed index) of its checkpoints.
-        sync: it must be synced before anybody is called back.
-        interval_ms: otherwise, a sync must follow within this time.
+        position: The journal position at which the write ends so far.
+        buffers: The bytes to write.
+        direct: (segment, position, frame) of each large entry that goes to its segment instead.
+        resets: The logs that were replaced by a snapshot and are now empty.
+        promises: The logs whose term or vote changes, by replica id.
+        entries: (replica id, first index, last index) of each run of entries in the write.
+        checkpoints: (log, flushed index) of each checkpoint in the write.
+        sync: True if the write must be synced before its callbacks are called.
+        interval_ms: If ``sync`` is False, a sync must follow within this time.
     """
 
     __slots__ = (
@@ -64,12 +64,14 @@ class JournalWrite:
         self.interval_ms = 0
 
     def add(self, record: bytes) -> None:
-        """Add a whole record, encoded for ``position``."""
+        """Add a complete record, which must have been encoded for the current ``position``."""
         self.buffers.append(record)
         self.position += len(record)
 
     def add_append(self, log: ReplicaLog, append: Append, direct: dict[int, Segment] | None) -> None:
-        """Add term and vote, then the entries; those in ``direct`` as references."""
+        """Add an append's hard state, followed by its entries. Large entries listed in ``direct`` are added
+        as references to their segments.
+        """
         if log.removed:
             return
         replica_id = log.spec.replica_id
@@ -85,8 +87,8 @@ class JournalWrite:
                 self.promises[replica_id] = log
             log.hard_state = state
             if entries and state.commit >= entries[0].index:
-                # If only the first of these records survives a crash, it must not commit entries that were
-                # about to be replaced.
+                # Lower the commit index. If only this record survives a crash, it must not commit the old
+                # entries that were about to be replaced.
                 state = HardState(state.term, state.vote, entries[0].index - 1)
             self.add(encode_hard_state(self.position, replica_id, state))
         if not entries:
@@ -98,8 +100,8 @@ class JournalWrite:
             frame = entry.frame
             if direct is not None and entry.index in direct:
                 place = log.direct_location(entry.index)
-                # Unless a later append of this write truncated the entry: then its place belongs to another
-                # one.
+                # Skip the direct write if a later append in this batch truncated the entry, because its
+                # position in the segment now belongs to another entry.
                 if place is not None and log.tail.at(entry.index) is entry:
                     self.direct.append((direct[entry.index], place.position, frame))
                     record = encode_entry_ref(position, replica_id, entry, place)
@@ -112,8 +114,9 @@ class JournalWrite:
         self.position = position
 
     def add_copy(self, log: ReplicaLog, index: int) -> None:
-        """Add all entries from ``index`` on again. At the end of a write, the log in memory agrees with the
-        journal."""
+        """Add copies of all entries from ``index`` on. This belongs at the end of a write, where the
+        in-memory log matches the journal.
+        """
         index = max(index, log.flushed_index + 1)
         if log.removed or index > log.last_index:
             return
@@ -128,14 +131,15 @@ class JournalWrite:
                 self.add_frame(replica_id, entry.frame)
 
     def add_checkpoint(self, log: ReplicaLog, kind: RecordKind = RecordKind.CHECKPOINT) -> None:
-        """Add a CHECKPOINT, or a RESET if the log is now empty after a snapshot."""
+        """Add a CHECKPOINT record, or a RESET record if the log was replaced by a snapshot."""
         if not log.removed:
             self.add(encode_checkpoint(self.position, log.spec.replica_id, log.checkpoint(), kind))
             self.checkpoints.append((log, log.flushed_index))
 
     def add_unrecovered(self, damaged: UnrecoveredReplica) -> None:
-        """Add everything that the journal holds of a damaged replica again, so that no older file is needed
-        for it."""
+        """Add copies of all journal records of a damaged replica, so that no older file has to be kept for
+        it.
+        """
         replica_id, entries = damaged.spec.replica_id, damaged.entries
         self.add(encode_checkpoint(self.position, replica_id, damaged.checkpoint))
         if entries:
@@ -150,8 +154,9 @@ class JournalWrite:
                 self.add_frame(replica_id, entry.frame)
 
     def finish(self, synced: int) -> None:
-        """End a write that will be synced: repeat terms and votes, which nobody else could restore, and mark
-        the end."""
+        """Finish a write that will be synced: repeat the new terms and votes, which no peer could restore,
+        and add the end mark.
+        """
         for replica_id, log in self.promises.items():
             if not log.removed:
                 self.add(encode_hard_state(self.position, replica_id, log.hard_state))
@@ -159,11 +164,11 @@ class JournalWrite:
 
     @property
     def segments_are_open(self) -> bool:
-        """Nothing has to be opened before :meth:`direct_writes`."""
+        """True if all segments that :meth:`direct_writes` writes to are already open."""
         return all(segment.file is not None for segment, _, _ in self.direct)
 
     def direct_writes(self) -> list[Write]:
-        """The large frames, for their segments, which are open."""
+        """Return the writes that put the large entries into their segments, which must be open."""
         writes: list[Write] = []
         for segment, position, frame in self.direct:
             assert segment.file is not None
@@ -173,7 +178,7 @@ class JournalWrite:
         return writes
 
     def add_frame(self, replica_id: int, frame: Buffer) -> None:
-        """Add an entry with its whole frame."""
+        """Add an ENTRY record that contains the whole encoded entry."""
         self.add(record_head(self.position, ENTRY, replica_id, frame))
         self.buffers.append(frame)
         self.position += len(frame)

@@ -1,4 +1,4 @@
-"""Replays the journal: what it says of each replica, whatever the segments hold."""
+"""Replays the journal (WAL) to reconstruct each replica's state, independently of what its segments hold."""
 
 from __future__ import annotations
 
@@ -27,34 +27,34 @@ _KNOWN_KINDS = frozenset(RecordKind)
 
 @dataclass(frozen=True, slots=True)
 class JournaledEntry:
-    """An entry in the journal, with its frame or with the location of its frame in a segment."""
+    """A log entry found in the journal (WAL), with either its bytes or their location in a segment."""
 
     position: int
-    """Position of its record in the unbounded journal."""
+    """The journal position of the entry's record."""
     sequence: int
-    """Sequence number of its journal file."""
+    """The sequence number of the journal file that holds the record."""
     header: FrameHeader
     frame: memoryview | None
     location: FrameLocation | None
     synced: bool = False
-    """The frame at ``location`` had been synced when this record was written."""
+    """True if the entry at ``location`` was already synced when this record was written."""
 
 
 @dataclass(slots=True)
 class ReplayedReplica:
-    """A replica as the journal alone describes it."""
+    """A replica's state according to the journal (WAL) alone."""
 
     hard_state: HardState = field(default_factory=HardState)
     checkpoint: Checkpoint | None = None
     entries: list[JournaledEntry] = field(default_factory=list)
-    """The entries above the checkpoint. Each follows the one before, or the replica is damaged."""
+    """The entries above the checkpoint. They are consecutive unless the replica is damaged."""
 
 
 def replay(scan: JournalScan) -> dict[int, ReplayedReplica]:
-    """Replay the valid records.
+    """Replay the valid journal records, and return the state of each replica by id.
 
     Raises:
-        IncompatibleVersion: a record of a kind that this release does not know.
+        IncompatibleVersion: The journal has a kind of record that this release does not know.
     """
     replicas: dict[int, ReplicaReplay] = {}
     for sequence, record in scan.records():
@@ -73,18 +73,18 @@ def replay(scan: JournalScan) -> dict[int, ReplayedReplica]:
 
 
 class ReplicaReplay:
-    """Replays the records of one replica.
+    """Replays the journal (WAL) records of one replica.
 
-    A new entry truncates the log at its own index. But some records only repeat an entry, so that an older
-    file is not needed for it, or because a sync has failed. The order of the records does not tell one from
-    the other once that older file is gone::
+    A new entry truncates the log at its own index. Some records, however, only repeat an entry, either to
+    free an older file or because a sync failed. Once the older file is gone, the order of the records does
+    not distinguish the two cases::
 
-        older file    5 6 7 8         gone, because segments have the entries up to 7
+        older file    5 6 7 8         removed, because the segments have the entries up to 7
         newer file    9 10, 6 8       6 and 8 are repeated: 9 and 10 still follow 8
 
-    The chain of checksums does. Records that continue one another are collected in *runs*, oldest first. The
-    log is what follows the last checkpoint. Of two entries that follow the same one, the later record counts:
-    it has truncated the other.
+    The checksum chain does distinguish them. Records that continue one another are collected into *runs*,
+    oldest first. The log is the chain that follows the last checkpoint. If two entries follow the same
+    predecessor, the later record wins, because it truncated the other.
     """
 
     __slots__ = ("_checkpoint", "_hard_state", "_runs")
@@ -93,10 +93,12 @@ class ReplicaReplay:
         self._hard_state = HardState()
         self._checkpoint: Checkpoint | None = None
         self._runs: list[list[JournaledEntry]] = [[]]
-        """Only the newest may be empty: a checkpoint has covered it."""
+        """The runs of consecutive entries, oldest first. Only the newest run may be empty, which happens when
+        a checkpoint has covered it.
+        """
 
     def add(self, sequence: int, record: Record) -> None:
-        """Replay the next record, which is in the journal file ``sequence``."""
+        """Replay the next record, which comes from the journal file with number ``sequence``."""
         kind = record.kind
         if kind == RecordKind.HARD_STATE:
             self._hard_state = decode_hard_state(record.body)
@@ -119,7 +121,7 @@ class ReplicaReplay:
     def _add_entry(self, entry: JournaledEntry) -> None:
         header = entry.header
         if self._checkpoint is not None and header.index <= self._checkpoint.index:
-            return  # repeated: what a checkpoint covers is committed, and never replaced
+            return  # This is a repeat: entries below a checkpoint are committed and never replaced.
         run = self._runs[-1]
         if run:
             last = run[-1].header
@@ -128,7 +130,7 @@ class ReplicaReplay:
                 return
             at = header.index - run[0].header.index
             if 0 <= at < len(run) and run[at].header.crc == header.crc:
-                run[at] = entry  # repeated: later entries stay
+                run[at] = entry  # This is a repeat of the same entry, so later entries stay.
                 return
             run = []
             self._runs.append(run)
@@ -145,7 +147,7 @@ class ReplicaReplay:
             self._runs = [run for run in older if run] + [newest]
 
     def result(self) -> ReplayedReplica:
-        """The replica after all records."""
+        """Return the replica's state after all records have been replayed."""
         return ReplayedReplica(self._hard_state, self._checkpoint, self._entries())
 
     def _entries(self) -> list[JournaledEntry]:
@@ -161,7 +163,8 @@ class ReplicaReplay:
         for newest in runs[-1][:1]:
             at = newest.header.index - checkpoint.index - 1
             if at >= len(found) or found[at] is not newest:
-                # The newest records always belong to the log, so some before them are missing. Keep the rest.
+                # The newest records always belong to the log. The chain does not reach them, so some earlier
+                # entries are missing. Keep the entries that are left.
                 del found[at:]
                 rest = {each.header.index: each for run in runs for each in run}
                 found += [rest[index] for index in sorted(rest) if index > checkpoint.index + len(found)]
@@ -169,14 +172,14 @@ class ReplicaReplay:
 
 
 class ReferencedFrames:
-    """Reads the frames that the journal refers to, each of them once."""
+    """Reads and caches the large entries that the journal (WAL) refers to but that are stored in segments."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self._found: dict[tuple[int, FrameLocation, int], bytes | None] = {}
 
     async def read(self, replica_id: int, entry: JournaledEntry) -> bytes | None:
-        """The frame's bytes, None if something else is at its location."""
+        """Return the entry's bytes from its segment, or None if its location does not hold that entry."""
         assert entry.location is not None
         header = entry.header
         key = (replica_id, entry.location, header.crc)
@@ -202,8 +205,11 @@ class ReferencedFrames:
 
 
 async def replay_consistent(scan: JournalScan, source: ReferencedFrames) -> dict[int, ReplayedReplica]:
-    """Replay the journal. If a frame that a record refers to did not reach its segment, and the record is not
-    known to have been synced, truncate the journal before that record and replay again."""
+    """Replay the journal, treating references to unwritten large entries as a torn write.
+
+    If a referenced entry never reached its segment, and its record is not known to have been synced, the
+    journal is truncated before that record and replayed again.
+    """
     while True:
         replicas = replay(scan)
         torn: int | None = None
@@ -224,19 +230,21 @@ async def replay_consistent(scan: JournalScan, source: ReferencedFrames) -> dict
 
 @dataclass(slots=True)
 class UnrecoveredReplica:
-    """A replica that could not be recovered, with everything that the journal holds of it."""
+    """A damaged replica that could not be recovered, together with everything that the journal (WAL) holds
+    for it.
+    """
 
     spec: ReplicaSpec
     checkpoint: Checkpoint
-    """From the journal, with the last term and vote."""
+    """The replica's last checkpoint in the journal, updated with its latest term and vote."""
     entries: list[JournaledEntry]
     """The entries above the checkpoint."""
     error: DamagedData
-    """What is wrong with the replica."""
+    """The damage that prevented recovery."""
 
     @classmethod
     def of(cls, spec: ReplicaSpec, replayed: ReplayedReplica, error: DamagedData) -> UnrecoveredReplica:
-        """Keep what the journal holds of a replica that could not be recovered."""
+        """Create an instance from the replayed journal state of a replica that could not be recovered."""
         assert replayed.checkpoint is not None
         checkpoint = msgspec.structs.replace(replayed.checkpoint, hard_state=replayed.hard_state)
         # Copy the frames, or they would keep whole journal files in memory.
@@ -248,9 +256,9 @@ class UnrecoveredReplica:
 
     @property
     def replayed(self) -> ReplayedReplica:
-        """The replica as replayed, to try recovery again."""
+        """The replica's replayed journal state, for another recovery attempt."""
         return ReplayedReplica(self.checkpoint.hard_state, self.checkpoint, list(self.entries))
 
     def journaled(self) -> Iterator[Entry]:
-        """The entries whose frames are in the journal itself."""
+        """Yield the entries whose bytes are stored in the journal itself, and not in a segment."""
         return (Entry.of(entry.header, entry.frame) for entry in self.entries if entry.frame is not None)

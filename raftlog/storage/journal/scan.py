@@ -1,31 +1,35 @@
-"""Reads the journal's files and finds out how far they can be trusted. It never writes, so ``verify`` uses it
-too.
+"""Reads the journal (WAL) files and determines how far they can be trusted. It never writes, so ``verify``
+uses it too.
 
-A crash can damage only bytes that no sync had covered. Every write begins with a SYNC_MARK record that says
-up to where the journal was synced before::
+A crash can corrupt only bytes that no sync had covered. Every write starts with a SYNC_MARK record, which
+states how far the journal was synced before that write::
 
     … | SYNC_MARK s1 | records … | SYNC_MARK s2 | records … ### invalid bytes
                                    ^s2                      ^p
 
 Let p be the position of the first invalid record, and S the highest synced position that any SYNC_MARK or
-file header proves, those after p included. If p < S, these bytes had been synced and are now wrong. That is
-*damage*: truncation would drop acknowledged entries, so the damage is reported and nothing is truncated. If
-p >= S, no write is known that followed the sync of p, and the journal is truncated at p. But only a write
-that was never confirmed may be dropped silently, and the last one may have been::
+file header proves, including those after p.
 
-    … | SYNC_MARK s | records ### records | end |        ### is torn, or was synced and has rotted since
+If p < S, the bytes were synced and have since become invalid. This is *damage*. Truncating would drop
+acknowledged entries, so the damage is reported and nothing is truncated.
+
+If p >= S, nothing proves that p was ever synced, and the journal is truncated at p. However, only a write
+that was never confirmed may be dropped silently, and the last write may have been confirmed::
+
+    … | SYNC_MARK s | records ### records | end |        ### is torn, or was synced and corrupted later
                    ^s         ^p
 
-A write that is synced ends with a mark of its own. If that is missing, it did not reach its end:
-a *torn tail*. If it is there, the power may have failed while the device wrote it in some other order
-(rarely, and never if only a process was killed), or the write was confirmed and is damaged. The first bytes
-alone do not tell which (Alagappan et al., *Protocol-Aware Recovery for Consensus-Based Storage*, FAST 2018).
-Then the journal is *doubtful*: it continues at p, but its replicas may lack what they acknowledged
-(:mod:`raftlog.raft.amnesia`). Their terms and votes are kept: a write has each new one twice, so one damaged
-place leaves one of them, and recovery reads those after p, too.
+A synced write ends with a mark of its own. If that mark is missing, the write was incomplete, which is called
+a *torn tail*. If the mark is present, there are two explanations. Either the power failed while the device
+was writing the blocks out of order (rare, and impossible if only the process was killed), or the write was
+confirmed and has been damaged since. The bytes alone cannot tell these apart (Alagappan et al.,
+*Protocol-Aware Recovery for Consensus-Based Storage*, FAST 2018). The journal is then *in doubt*
+(``is_doubtful``). It continues at p, but its replicas may lack entries that they acknowledged
+(:mod:`raftlog.raft.amnesia`). Their terms and votes are preserved: a write contains each new one twice, so a
+single damaged spot leaves one copy, and recovery also reads the copies after p.
 
-If the last process was killed and not its machine, a note in memory says what was synced
-(:mod:`raftlog.storage.journal.confirmed`), and there is no doubt about a torn tail.
+If only the previous process was killed, and not its machine, a note in shared memory records what was synced
+(:mod:`raftlog.storage.journal.confirmed`). A torn tail is then recognised with certainty.
 """
 
 from __future__ import annotations
@@ -59,7 +63,9 @@ from raftlog.storage.journal.format import (
 
 @dataclass(slots=True)
 class ScannedFile:
-    """A journal file, and how much of it is valid. Positions are those of the unbounded journal."""
+    """A journal (WAL) file and the extent of its valid records. ``base`` and ``end`` are positions in the
+    journal as a whole, not in this file.
+    """
 
     sequence: int
     data: bytes
@@ -73,69 +79,76 @@ class ScannedFile:
 
     @property
     def size(self) -> int:
-        """Bytes of the file up to ``end``."""
+        """The size of the file's valid part in bytes, including its header."""
         return FILE_HEADER_BYTES + self.end - self.base
 
     def records(self, *, end: int | None = None) -> Iterator[Record]:
-        """The valid records, whose crcs the scan has checked."""
+        """Yield the valid records. Their CRCs were already verified by the scan."""
         stop = self.end if end is None else min(end, self.end)
         return scan_records(memoryview(self.data), self.base, end=stop, check=False)
 
 
 @dataclass(slots=True)
 class JournalScan:
-    """Result of :func:`scan_journal`."""
+    """The result of :func:`scan_journal`."""
 
     files: list[ScannedFile] = field(default_factory=list)
     synced_position: int = 0
     """Everything below this position had been synced."""
     write_end: int = 0
-    """Position after the last end of a write that is on the device, valid or not what is before it."""
+    """The position after the last end-of-write mark found on disk, even if the records before that mark are
+    invalid.
+    """
     confirmed: Confirmed | None = None
-    """What the last process had confirmed, if that is known."""
+    """The positions that the previous process had confirmed, or None if they are unknown."""
     kept_promises: dict[int, HardState] = field(default_factory=dict)
-    """Replica id -> term and vote that are only behind ``end``."""
+    """The terms and votes that were found only after the journal's valid ``end``, by replica id."""
     damage: list[DamagedData] = field(default_factory=list)
 
     @property
     def end(self) -> int:
-        """Position after the last valid record."""
+        """The journal position after the last valid record."""
         return self.files[-1].end if self.files else 0
 
     @property
     def sequence(self) -> int:
-        """Sequence number of the newest file; 0 without one."""
+        """The sequence number of the newest file, or 0 if there is none."""
         return self.files[-1].sequence if self.files else 0
 
     @property
     def is_doubtful(self) -> bool:
-        """Whether records behind ``end`` may have been confirmed."""
+        """True if records after the journal's valid ``end`` may have been confirmed, so that acknowledged
+        entries may be lost.
+        """
         return self.write_end > self.end and (self.confirmed is None or self.confirmed.synced > self.end)
 
     @property
     def dropped_end(self) -> int:
-        """Up to where a doubtful end had been synced, which a start drops; 0: there is none, or that is not
-        known."""
+        """The position up to which the journal had been synced, if its end is in doubt and will be dropped at
+        startup. The value is 0 if the end is not in doubt, or if that position is unknown.
+        """
         return self.confirmed.synced if self.is_doubtful and self.confirmed is not None else 0
 
     def promises(self) -> Iterator[tuple[int, HardState]]:
-        """Yield (replica id, term and vote) of the valid records behind ``end``. Whether anybody was told of
-        them or not, it is safe to keep them."""
+        """Yield (replica id, hard state) for each valid HARD_STATE record after the journal's valid ``end``.
+        Keeping these terms and votes is safe, whether or not they were ever sent to a peer.
+        """
         for file in self.files[-1:]:
             for at, record in find_records(file.data, file.size, RecordKind.HARD_STATE):
                 if record.position == file.base + at - FILE_HEADER_BYTES:
                     yield record.replica_id, decode_hard_state(record.body)
 
     def truncate(self, position: int) -> None:
-        """Make ``position`` the end: the caller found that the record there refers to a frame that was not
-        written."""
+        """Make ``position`` the end of the journal, because the record there refers to a large entry that was
+        never written.
+        """
         ensure(self.synced_position <= position <= self.end)
         while len(self.files) > 1 and self.files[-1].base > position:
             self.files.pop()
         self.files[-1].end = position
 
     def records(self) -> Iterator[tuple[int, Record]]:
-        """(sequence number of the file, record) of all valid records, in order."""
+        """Yield (file sequence number, record) for all valid records, in order."""
         for file in self.files:
             for record in file.records():
                 yield file.sequence, record
@@ -144,15 +157,15 @@ class JournalScan:
 async def scan_journal(
     disk: Disk, disk_id: bytes | None, sequence_min: int = 0, confirmed: Confirmed | None = None
 ) -> JournalScan:
-    """Read all journal files.
+    """Read and validate all journal files.
 
     Args:
-        disk_id: the files must belong to this disk; None: to any.
-        sequence_min: the manifest says that a file with this sequence number was durable.
-        confirmed: what the last process had confirmed, if that is known.
+        disk_id: The disk to which the files must belong, or None to accept any.
+        sequence_min: The sequence number of a file that was durable according to the manifest.
+        confirmed: The positions that the previous process had confirmed, if known.
 
     Raises:
-        ForeignDataDir: a file belongs to another disk.
+        ForeignDataDir: A file belongs to another disk.
     """
     names = await disk.list(JOURNAL_FOLDER)
     sequences = sorted(s for s in map(parse_journal_name, names) if s is not None)
@@ -174,8 +187,9 @@ def _add_file(scan: JournalScan, sequence: int, data: bytes, disk_id: bytes | No
             path=path,
         )
     if header is None or header.sequence != sequence:
-        # The file is new and its header was not written yet, or it is damaged: SYNC_MARK records decide. A
-        # reused file holds some of lower positions, which do not count.
+        # Either the file is new and its header was never written, or the header is damaged. Its SYNC_MARK
+        # records decide which. A reused file also holds stale marks with lower positions, and those are
+        # ignored.
         base = scan.end
         for at, record in find_records(data, 0, RecordKind.SYNC_MARK):
             synced = decode_sync_mark(record.body)
@@ -206,7 +220,7 @@ def _note_write_end(scan: JournalScan, mark: Record) -> None:
 
 
 def _check_files(scan: JournalScan, sequence_min: int) -> None:
-    """Report damage: whatever is missing or invalid below the synced position."""
+    """Add to ``scan.damage`` everything that is missing or invalid below the synced position."""
     files = scan.files
     for previous, file in pairwise(files):
         if file.sequence != previous.sequence + 1:
@@ -229,7 +243,8 @@ def _check_files(scan: JournalScan, sequence_min: int) -> None:
         files
         and confirmed is not None
         and not confirmed.is_dropped
-        and max(scan.end, scan.write_end) < confirmed.synced - SYNC_MARK_BYTES  # nobody misses the last mark
+        # Losing only the final SYNC_MARK is harmless.
+        and max(scan.end, scan.write_end) < confirmed.synced - SYNC_MARK_BYTES
     ):
         last = files[-1]
         scan.damage.append(_damage(last.path, last.size, "what had been synced behind it is missing"))

@@ -1,9 +1,9 @@
-"""Writes of the journal that no sync has covered yet, and when the next sync is due.
+"""Tracks the journal (WAL) writes that have not been synced yet, and when the next sync is due.
 
-A write goes without a sync only if all its entries belong to replicas with ``flush_interval_ms`` (see
-:func:`must_sync`). Their appends are confirmed once they are *written*. Storage itself counts them as durable
-only after the sync, so segments, snapshots and the removal of journal files never run ahead of the device. A
-new journal file begins only when everything before it is synced.
+A write skips the sync only if all of its entries belong to replicas with ``flush_interval_ms`` (see
+:func:`must_sync`). Their appends are confirmed once they are *written*. Storage itself treats them as durable
+only after the sync, so segments, snapshots and the removal of journal files never get ahead of the device. A
+new journal file is started only after everything before it is synced.
 """
 
 from __future__ import annotations
@@ -18,12 +18,15 @@ from raftlog.storage.replica_log import ReplicaLog
 
 
 def must_sync(log: ReplicaLog, append: Append) -> bool:
-    """Whether an append must be synced before it is confirmed, although its replica has
+    """Return whether an append must be synced before it is confirmed, even though its replica has
     ``flush_interval_ms``.
 
-    Term and vote must be: a replica that forgot them could vote twice. A configuration must be: a replica
-    that forgot new members could elect itself. A gap must be: a second power cut could take it together with
-    records behind it, and others would get their offsets.
+    This applies to three kinds of data:
+
+    - A new term or vote, because a replica that forgot it could vote twice.
+    - A configuration, because a replica that forgot new members could elect itself.
+    - An offset gap, because a second power failure could lose it together with the records after it, and
+      their offsets would be reused.
     """
     state, known = append.hard_state, log.hard_state
     if state is not None and (state.term, state.vote) != (known.term, known.vote):
@@ -35,12 +38,12 @@ def must_sync(log: ReplicaLog, append: Append) -> bool:
 
 
 class UnsyncedWrites:
-    """The writes since the last sync.
+    """The journal (WAL) writes since the last sync.
 
     Attributes:
-        due: loop time at which a sync must begin; None: everything is synced.
-        appends: replica id -> number of appends that its log does not know to be durable yet.
-        size: how many bytes were written.
+        due: The loop time by which a sync must start, or None if everything is synced.
+        appends: For each replica id, the number of appends not yet reported to its log as durable.
+        size: The number of bytes written since the last sync.
     """
 
     __slots__ = ("_files", "appends", "due", "size")
@@ -52,18 +55,18 @@ class UnsyncedWrites:
         self.size = 0
 
     def add(self, writes: Iterable[Write], due: float) -> None:
-        """Add writes that were carried out without a sync."""
+        """Add writes that were performed without a sync. ``due`` is the deadline for syncing them."""
         for write in writes:
             self._files[write.file.path] = write.file
             self.size += sum([len(buffer) for buffer in write.buffers])
         self.due = due if self.due is None else min(due, self.due)
 
     def clear(self) -> None:
-        """Everything was synced."""
+        """Reset the state after a sync."""
         self._files.clear()
         self.due = None
         self.size = 0
 
     def files(self) -> list[Write]:
-        """Empty writes that name the files to sync."""
+        """Return an empty Write for each file that needs to be synced."""
         return [Write(file, 0, ()) for file in self._files.values()]

@@ -1,5 +1,6 @@
-"""Recovers the replicas of a broker's directory from journal, segments and snapshots.
+"""Recovers the replicas in a broker's directory from the journal (WAL), segments and snapshots.
 
-Imports what is below it in storage: ``journal``, ``replica_log``, ``segments``, ``manifest``. Begin reading
-at ``replicas``. Only ``rewrite_unsynced`` changes the directory.
+This package imports the lower storage layers ``journal``, ``replica_log``, ``segments`` and ``manifest``.
+Start reading at ``replicas``. Only ``rewrite_unsynced`` changes log data, and ``lost_writes`` updates the
+manifest.
 """

@@ -1,21 +1,18 @@
-"""Finds out which replicas may lack entries that they had acknowledged, before anything in the directory
-changes.
+"""Determines which replicas may have lost acknowledged entries, before anything in the directory is changed.
 
-======================== =============================== ==================================================
-what happened            replicas that may lack entries  how it is seen
-======================== =============================== ==================================================
-the machine was          those with                      by the id of the boot
-restarted                ``flush_interval_ms``
-a file system was lost   the same                        the journal ends below what was confirmed, or
-                                                         that is not known
-                                                         (:mod:`raftlog.storage.journal.confirmed`)
-a write-back failed      the same                        the system reports it to the next who syncs
-the end of the journal   all                             the end is doubtful
-has rotted                                               (:mod:`raftlog.storage.journal.scan`)
-======================== =============================== ==================================================
+Replicas with ``flush_interval_ms`` are affected in three cases:
 
-The manifest lists them until they have caught up with a leader. It is written first: the traces of a loss go
-when the journal is truncated, and the system reports a failed write-back only once.
+- The machine rebooted, which the boot id shows.
+- The file system failed. The journal (WAL) then ends below the confirmed position, or that position is
+  unknown (:mod:`raftlog.storage.journal.confirmed`).
+- A write-back failed, which the kernel reports to the next process that syncs the file.
+
+All replicas are affected if the end of the journal may have been corrupted after it was synced, that is, if
+the end is in doubt (:mod:`raftlog.storage.journal.scan`).
+
+The manifest lists the affected (*amnesiac*) replicas until they have caught up with a leader. It is written
+first, because truncating the journal destroys the evidence of a loss, and the kernel reports a failed
+write-back only once.
 """
 
 from __future__ import annotations
@@ -35,20 +32,24 @@ from raftlog.storage.segments.segment import parse_segment_name, replica_folder
 
 @dataclass(frozen=True, slots=True)
 class Losses:
-    """Ids of replicas that may lack entries which they had acknowledged."""
+    """The ids of the replicas that may have lost entries which they had acknowledged."""
 
     amnesiac: frozenset[int] = frozenset()
-    """All of them."""
+    """The ids of all replicas that may have lost acknowledged entries."""
     doubtful: frozenset[int] = frozenset()
-    """Those of them that lack nothing unless the journal's last write has rotted."""
+    """The subset that is only in doubt: these lost nothing unless the last journal (WAL) write was corrupted
+    after its sync.
+    """
 
     def without(self, replica_id: int) -> Losses:
-        """The others."""
+        """Return a copy without this replica."""
         return Losses(self.amnesiac - {replica_id}, self.doubtful - {replica_id})
 
 
 def known_losses(manifest: Manifest, directory: RecoveredDirectory, boot_id: str) -> Losses:
-    """What can be seen without asking the system."""
+    """Return the possible losses that the manifest and journal reveal, without asking the kernel about failed
+    write-backs.
+    """
     is_whole = manifest.clean or (directory.is_whole and not manifest.rebooted(boot_id))
     lost = set() if is_whole else manifest.loose
     amnesiac, doubtful = {*manifest.amnesiac, *lost}, set(manifest.doubtful) - lost
@@ -58,7 +59,7 @@ def known_losses(manifest: Manifest, directory: RecoveredDirectory, boot_id: str
 
 
 async def find_losses(disk: Disk, manifest: Manifest, directory: RecoveredDirectory) -> Losses:
-    """Find out which replicas may lack entries, and record it."""
+    """Determine which replicas may have lost entries, and record them in the manifest."""
     found = known_losses(manifest, directory, disk.boot_id)
     suspects: set[int] = set()
     if not (manifest.clean or manifest.rebooted(disk.boot_id)):
@@ -74,13 +75,15 @@ async def find_losses(disk: Disk, manifest: Manifest, directory: RecoveredDirect
     replicas = [each for each in directory.intact if each.spec.replica_id in suspects]
     if await _has_lost_writes(disk, directory.scan, replicas):
         return worst
-    damaged = suspects & {spec.replica_id for spec, _, _ in directory.damaged}  # of these it is not known
+    # Damaged replicas could not be checked, so assume that they lost writes.
+    damaged = suspects & {spec.replica_id for spec, _, _ in directory.damaged}
     return Losses(found.amnesiac | damaged, found.doubtful - damaged)
 
 
 async def _has_lost_writes(disk: Disk, scan: JournalScan, replicas: Iterable[RecoveredReplica]) -> bool:
-    """Whether the device has lost writes of these replicas that were not synced when the last process ended.
-    The system reports that to the next one who syncs the file."""
+    """Return whether the device lost any of these replicas' writes that were unsynced when the previous
+    process ended. The kernel reports such a loss to the next process that syncs the file.
+    """
     paths = [file.path for file in scan.files[-1:]]
     for replica in replicas:
         newest = replica.segments[-1].base_index

@@ -1,14 +1,15 @@
-"""Recovers the replicas of a broker's directory, whatever happened to it.
+"""Recovers the replicas in a broker's directory after any kind of stop or crash.
 
-1. :mod:`raftlog.storage.journal.scan` finds the journal's valid records.
-2. They are replayed in order. An entry truncates its replica's log at its own index, so an entry that was
-   replaced stays replaced however often the journal is replayed (etcd-io/etcd#22442 shows what happens
+1. :mod:`raftlog.storage.journal.scan` finds the valid records of the journal (WAL).
+2. The records are replayed in order. An entry truncates its replica's log at its own index, so a replaced
+   entry stays replaced however often the journal is replayed (etcd-io/etcd#22442 shows what happens
    otherwise).
-3. The journal only refers to large frames, which are in segments. If such a frame is invalid and its record
-   is above the synced position, it belongs to the torn tail, and the journal ends before it. Otherwise, or
-   if the record says that the frame had been synced, it is damage.
-4. Segments are trusted up to what the last checkpoint or their own index file says; both are written after
-   the sync. Names, offsets and the chain of crcs prove their order. The journal's entries follow them.
+3. For large entries, the journal holds only a reference into a segment. If such an entry is invalid and its
+   record is above the synced position, it is part of a torn write, and the journal ends before it. If the
+   record is below that position, or states that the entry was synced, the entry is damaged.
+4. Segments are trusted as far as the last checkpoint or their own index file says, because both are written
+   after the sync. File names, offsets and the CRC chain prove the order of the segments. The journal's
+   entries follow them.
 """
 
 from __future__ import annotations
@@ -47,12 +48,12 @@ from raftlog.storage.volumes.volume_file import is_volume_name, volume_path
 from raftlog.storage.volumes.volume_list import load_volume_list, volume_list_path
 
 Progress: TypeAlias = Callable[[int, int], None]
-"""(replicas that are recovered, all replicas)"""
+"""A progress callback, which receives the number of replicas recovered so far and the total number."""
 
 
 @dataclass(slots=True)
 class RecoveredReplica:
-    """Everything that a ReplicaLog is made from."""
+    """Everything that is needed to build a ReplicaLog after recovery."""
 
     spec: ReplicaSpec
     recovered: RecoveredLogState
@@ -62,29 +63,35 @@ class RecoveredReplica:
     snapshots: list[int]
     locations: dict[int, FrameLocation]
     needed: dict[int, int]
-    """Sequence number of a journal file -> highest index for which this replica needs that file."""
+    """Maps the sequence number of each journal (WAL) file to the highest index for which this replica needs
+    it.
+    """
     unreferenced_files: list[str]
     """Files in the replica's folder that are not part of its log."""
     damaged_snapshots: set[int]
-    """Indexes of corrupt snapshots. The replica can run without them."""
+    """The indexes of corrupt snapshots. The replica can run without them."""
     volumes: tuple[Volume, ...] | None
-    """The volumes that it reads, whose files may be damaged. None: the list of them is corrupt."""
+    """The volume files that the replica reads, which have not been verified. The value is None if the
+    replica's list of volumes is corrupt.
+    """
     missing_volumes: set[Volume]
-    """Those of them that have no file."""
+    """The listed volumes whose files are missing."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecoveredDirectory:
-    """Result of :func:`recover_directory`."""
+    """The result of :func:`recover_directory`."""
 
     scan: JournalScan
     frames: ReferencedFrames
     intact: list[RecoveredReplica]
     damaged: list[tuple[ReplicaSpec, ReplayedReplica, DamagedData]]
     lost: list[ReplicaSpec]
-    """Replicas of which the journal holds nothing."""
+    """The replicas for which the journal (WAL) holds nothing, so that their term and vote are lost."""
     is_whole: bool
-    """The journal is known to have everything that was confirmed, unless the machine was restarted."""
+    """True if the journal (WAL) is known to contain everything that was confirmed, provided that the machine
+    has not rebooted.
+    """
 
 
 async def recover_directory(
@@ -95,20 +102,20 @@ async def recover_directory(
     confirmed: Confirmed | None = None,
     progress: Progress | None = None,
 ) -> RecoveredDirectory:
-    """Recover all replicas of a directory, without changing anything on disk.
+    """Recover all replicas in a directory, without changing anything on disk.
 
     Args:
-        disk: rooted at the directory.
-        config: settings.
-        manifest: lists the replicas.
-        disk_id: the disk that all files must belong to.
-        confirmed: what the last process had confirmed, if that is known.
-        progress: told after each replica how many of all are recovered.
+        disk: A Disk rooted at the directory.
+        config: The storage settings.
+        manifest: The manifest, which lists the replicas.
+        disk_id: The disk to which all files must belong.
+        confirmed: The journal positions that the previous process had confirmed, if known.
+        progress: Called for each replica with the number recovered so far and the total number.
 
     Raises:
-        ForeignDataDir: a file belongs to another disk.
-        DamagedData: the journal is damaged.
-        IncompatibleVersion: the journal has records that this release does not know.
+        ForeignDataDir: A file belongs to another disk.
+        DamagedData: The journal is damaged.
+        IncompatibleVersion: The journal has records that this release does not know.
     """
     if manifest.disk_id != disk_id:
         raise ForeignDataDir(
@@ -141,7 +148,9 @@ async def recover_directory(
 
 
 def _keep_promises(scan: JournalScan, replayed: dict[int, ReplayedReplica]) -> None:
-    """Terms and votes that the doubtful end of the journal holds may have been sent."""
+    """Keep the terms and votes found in the in-doubt end of the journal, because they may have been sent to
+    peers.
+    """
     for replica_id, promise in scan.promises():
         replica = replayed.get(replica_id)
         if replica is None:
@@ -160,14 +169,14 @@ async def recover_replica(
     source: ReferencedFrames,
     whole: list[Segment] | None = None,
 ) -> RecoveredReplica:
-    """Recover one replica.
+    """Recover one replica from its segments, snapshots and replayed journal records.
 
     Args:
-        whole: see :func:`~raftlog.storage.recovery.segments.load_segments`.
+        whole: The segments already verified. See :func:`~raftlog.storage.recovery.segments.load_segments`.
 
     Raises:
-        BrokenLog, BrokenSnapshot: segments or snapshots are damaged, and peers may have the bytes.
-        DamagedData: the replica's part of the journal is damaged.
+        BrokenLog, BrokenSnapshot: Segments or snapshots are damaged, and peers may be able to repair them.
+        DamagedData: The replica's part of the journal is damaged.
     """
     checkpoint = replayed.checkpoint
     if checkpoint is None:
@@ -218,7 +227,8 @@ async def recover_replica(
             volumes = await load_volume_list(disk, spec.replica_id)
             referred |= {volume_path(spec.replica_id, each) for each in volumes}
         except DamagedData:
-            volumes = None  # the list comes from a peer, and most of the volumes are here
+            # The list will be fetched from a peer. Keep the volume files, since most are still needed.
+            volumes = None
     present = set(loaded.unreferenced_files)
     missing = {
         each
@@ -249,17 +259,17 @@ async def recover_replica(
 @dataclass(slots=True)
 class _Snapshots:
     indexes: list[int]
-    """Indexes of the snapshots that fit this log, ascending."""
+    """The indexes of the snapshots that lie within this log, in ascending order."""
     newest: LogSnapshot | None
-    """The newest valid one."""
+    """The newest valid snapshot."""
     damaged: set[int]
 
 
 async def _load_snapshots(disk: Disk, spec: ReplicaSpec, first_index: int, flushed_index: int) -> _Snapshots:
-    """Find the snapshots that fit this log.
+    """Find the snapshots that lie within this log, and load the newest valid one.
 
     Raises:
-        BrokenSnapshot: the log begins after a snapshot, and none is valid.
+        BrokenSnapshot: The log starts after a snapshot, but no snapshot is valid.
     """
     names = await disk.list(replica_folder(spec.replica_id))
     indexes = sorted(index for index in map(parse_snapshot_name, names) if index is not None)
@@ -268,7 +278,7 @@ async def _load_snapshots(disk: Disk, spec: ReplicaSpec, first_index: int, flush
         try:
             found.newest = await read_snapshot(disk, spec.replica_id, index)
         except DamagedData:
-            found.damaged.add(index)  # an older snapshot and more of the log give the same state
+            found.damaged.add(index)  # An older snapshot plus more of the log gives the same state.
         else:
             return found
     if first_index > 1:
@@ -279,9 +289,12 @@ async def _load_snapshots(disk: Disk, spec: ReplicaSpec, first_index: int, flush
 def _consistent_hard_state(
     state: HardState, flushed: Checkpoint, last_index: int, tail: list[Entry]
 ) -> HardState:
-    """Correct the hard state by the entries that were found. The commit index may be beyond them, because it
-    is never synced for its own sake. After a torn write, entries may be of a newer term than the last
-    HARD_STATE: in that term the replica has not voted, because nothing was sent."""
+    """Return the hard state, adjusted to match the entries that were found.
+
+    The commit index may point beyond those entries, because it is never synced for its own sake. After a torn
+    write, entries may have a newer term than the last HARD_STATE record. The replica has not voted in that
+    term, because nothing was sent.
+    """
     term, vote = state.term, state.vote
     newest = max(flushed.term, tail[-1].term if tail else 0)
     if newest > term:
@@ -292,8 +305,11 @@ def _consistent_hard_state(
 async def _first_conf(
     disk: Disk, spec: ReplicaSpec, index: int, snapshots: _Snapshots
 ) -> tuple[int, ConfState]:
-    """The configuration in force before the log's first entry, from the snapshot there, which followers may
-    need. If that snapshot is damaged, the newest one's configuration serves for everything else."""
+    """Return the configuration in effect before the log's first entry.
+
+    It comes from the snapshot at that index, which followers may need. If that snapshot is damaged, the
+    configuration of the newest snapshot is sufficient for all other purposes.
+    """
     if index == 0:
         return 0, spec.conf
     assert snapshots.newest is not None
@@ -329,11 +345,13 @@ def _term_points(segments: list[Segment], tail: list[Entry]) -> Iterator[tuple[i
 
 
 def _missing_frame(spec: ReplicaSpec, entry: JournaledEntry) -> BrokenLog:
-    """A large entry whose frame is not at its location. The journal has its crc, so peers can supply it."""
+    """Return the error for a large entry that is not at its location in a segment. The journal has the
+    entry's CRC, so peers can supply it.
+    """
     assert entry.location is not None
     header, place = entry.header, entry.location
     segment = Segment(spec, place.base_index, place.base_offset, 0, 0, 1)
-    segment.header_written = True  # the flusher writes the header if it is missing
+    segment.header_written = True  # The flusher writes the header if it is missing.
     segment.end_position = segment.append_position = place.position
     segment.last_index, segment.last_crc = header.index - 1, header.prev_crc
     return BrokenLog.at(

@@ -1,21 +1,23 @@
-"""After an unclean stop: writes everything again that may not be on the device.
+"""After an unclean stop, rewrites everything that may not have reached the device.
 
-What recovery has read counts as durable from then on, because the next SYNC_MARK says so. But a killed
-process leaves writes that no sync has covered. After a failed sync there are also pages that the system shows
-as written although the device never got them, and writing them again at the same place need not help
-(:mod:`raftlog.storage.system_calls`). After a restart of the machine, a read shows what is on the device.
-Within the same boot, everything that is in doubt is written to other files:
+Whatever recovery has read counts as durable from then on, because the next SYNC_MARK says so. But a killed
+process leaves writes that were never synced. After a failed sync, the kernel may also show pages as written
+although the device never received them, and rewriting them in place may not help
+(:mod:`raftlog.storage.system_calls`).
 
-- The newest journal file is written again. (Each older one was synced before the next one began.) The large
-  frames to which the journal only refers are added to it, so that no segment is needed for them.
-- Segments are truncated after the last frame that is known to be synced. The background flush writes the rest
-  again.
+After a reboot, reads return what is really on the device. Within the same boot, all unconfirmed data is
+written to other files:
 
-If the journal's end is doubtful (:mod:`raftlog.storage.journal.scan`), the newest file is written again, too,
-with the terms and votes that are only behind that end.
+- The newest journal (WAL) file is rewritten. Each older one was synced before the next was started. Large
+  entries that the journal only refers to are copied into it, so that they no longer depend on a segment.
+- Segments are truncated after the last entry that is known to be synced. The background flush rewrites the
+  rest.
 
-A crash in between is harmless: the new journal file replaces the old one in one step, and after that nothing
-needs the truncated frames.
+The newest journal file is also rewritten if its end is in doubt (:mod:`raftlog.storage.journal.scan`). The
+new file then includes the terms and votes that were found only after that end.
+
+A crash during this process is harmless. The new journal file replaces the old one atomically, and after that
+nothing needs the truncated entries.
 """
 
 from __future__ import annotations
@@ -41,10 +43,10 @@ async def rewrite_unsynced(
     unrecovered: Iterable[UnrecoveredReplica],
     source: ReferencedFrames,
 ) -> None:
-    """Write the newest journal file again, and update all arguments accordingly.
+    """Rewrite the newest journal file, and update ``scan`` and the replicas in place to match.
 
     Raises:
-        StorageFull, StorageFailed: the device; nothing is lost.
+        StorageFull, StorageFailed: The disk is full or has failed. No data is lost.
     """
     if not scan.files:
         return
@@ -67,7 +69,7 @@ async def rewrite_unsynced(
 
 
 def _copy_frames(replica: RecoveredReplica, sequence: int, write: JournalWrite) -> None:
-    """Copy a replica's large frames from its segments to the journal."""
+    """Copy a replica's unflushed large entries from its segments into the journal write."""
     if not replica.locations:
         return
     replica_id = replica.spec.replica_id
@@ -84,7 +86,9 @@ def _copy_frames(replica: RecoveredReplica, sequence: int, write: JournalWrite) 
 async def _copy_unrecovered_frames(
     damaged: UnrecoveredReplica, sequence: int, write: JournalWrite, source: ReferencedFrames
 ) -> None:
-    """Do the same for a damaged replica, as far as its frames are valid."""
+    """Copy a damaged replica's large entries from its segments into the journal write, as far as they are
+    valid.
+    """
     replica_id = damaged.spec.replica_id
     for number, held in enumerate(damaged.entries):
         frame = await source.read(replica_id, held) if held.location is not None else None
@@ -94,7 +98,9 @@ async def _copy_unrecovered_frames(
 
 
 async def truncate_unsynced(disk: Disk, replica: RecoveredReplica) -> None:
-    """Truncate the newest segment after its last synced frame, unless the journal refers to later frames."""
+    """Truncate the newest segment after its last synced entry, unless the journal refers to later entries in
+    it.
+    """
     segment = replica.segments[-1]
     if replica.locations or segment.is_full or not await disk.exists(segment.path):
         return
@@ -105,7 +111,8 @@ async def truncate_unsynced(disk: Disk, replica: RecoveredReplica) -> None:
         try:
             try:
                 await disk.truncate(file, segment.end_position)
-            except StorageFailed:  # the error may concern what is truncated, and is reported only once
+            # Retry once. The error may concern the data being truncated, and the kernel reports it only once.
+            except StorageFailed:
                 await disk.truncate(file, segment.end_position)
         finally:
             file.close()

@@ -1,4 +1,4 @@
-"""Finds the segment files that make up a replica's log, and reads what is in them."""
+"""Finds and loads the segment files that make up a replica's log."""
 
 from __future__ import annotations
 
@@ -26,11 +26,13 @@ from raftlog.storage.snapshot_file import parse_snapshot_name, read_snapshot
 
 @dataclass(slots=True)
 class LoadedSegments:
-    """Result of :func:`load_segments`."""
+    """The result of :func:`load_segments`."""
 
     segments: list[Segment]
     flushed: Checkpoint
-    """At or above the journal's checkpoint, because an index file may cover more."""
+    """The last entry that the segments hold. It may be above the journal's checkpoint, because an index file
+    can cover more.
+    """
     unreferenced_files: list[str]
 
 
@@ -41,19 +43,19 @@ async def load_segments(
     checkpoint: Checkpoint,
     whole: list[Segment] | None = None,
 ) -> LoadedSegments:
-    """Follow the chain of segments from the checkpoint's first index on.
+    """Load the chain of segments, starting at the checkpoint's first index.
 
-    The next segment is the file whose name continues where the last one ends. Other files are left over from
-    truncated entries or from a removed prefix.
+    Each next segment is the file whose name starts where the previous segment ends. Other files are left over
+    from truncated entries or from a removed prefix.
 
     Args:
-        whole: the log's first segments, as far as a call before has found them full and undamaged. They are
-            not read again, and what this call finds is added.
+        whole: The log's first segments, which an earlier call found to be full and undamaged. They are not
+            read again, and this call appends any further such segments to the list.
 
     Raises:
-        BrokenLog: a file that the checkpoint covers is missing or damaged.
-        BrokenSnapshot: the first file is, and the snapshot before it is damaged too.
-        DamagedData: the segments contradict the checkpoint.
+        BrokenLog: A file that the checkpoint covers is missing or damaged.
+        BrokenSnapshot: The first file is missing or damaged, and so is the snapshot before it.
+        DamagedData: The segments contradict the checkpoint.
     """
     folder = replica_folder(spec.replica_id)
     whole = [] if whole is None else whole
@@ -62,7 +64,8 @@ async def load_segments(
     segments: list[Segment] = []
     base = checkpoint.first_index
     candidates = sorted(name for name in names if name[0] == base)
-    # There are two only if one of them was left over without ever being flushed, so the flushed one counts.
+    # Two files have the same base index only if one is a leftover that was never flushed. Use the one that
+    # loads.
     problem: DamagedData | None = None
     for candidate in candidates:
         try:
@@ -104,7 +107,7 @@ async def load_segments(
 
 
 async def _first_segment(disk: Disk, config: StorageConfig, spec: ReplicaSpec, base_index: int) -> Segment:
-    """Describe a log's first segment without reading it."""
+    """Build an empty Segment object for the log's first segment, without reading its file."""
     if base_index == 1:
         return Segment(spec, 1, 0, 0, spec.origin_crc, config.index_interval_bytes)
     try:
@@ -117,9 +120,12 @@ async def _first_segment(disk: Disk, config: StorageConfig, spec: ReplicaSpec, b
 
 
 def _is_unreferenced(name: str, first_index: int, flushed_index: int) -> bool:
-    """Snapshots above the flushed index are removed as well. One may come from a leader whose history is
-    lost, and once the log has grown past it, recovery would take it for this log's. This log's own snapshots
-    are taken again."""
+    """Return whether a file that is not one of the log's segments is a leftover.
+
+    Snapshots above the flushed index count as leftovers. Such a snapshot may come from a leader whose
+    timeline was lost, and once the log had grown past it, recovery would mistake it for this log's. The log's
+    own snapshots are simply taken again.
+    """
     snapshot = parse_snapshot_name(name)
     return snapshot is None or not first_index - 1 <= snapshot <= flushed_index
 
@@ -171,7 +177,7 @@ async def _load(
     checkpoint: Checkpoint,
     previous: Segment | None,
 ) -> Segment | None:
-    """Load one segment; None if nothing in it was ever flushed."""
+    """Load one segment, or return None if nothing in it was ever flushed."""
     base_index, base_offset = name
     path = segment_path(spec.replica_id, base_index, base_offset)
     summary = await _usable_summary(disk, path, (spec.replica_id, *name))
@@ -195,7 +201,7 @@ async def _load(
         if summary is not None:
             await _restore(disk, segment, summary)
         size = await disk.file_size(path)
-        if size < segment.end_position:  # part of what the index file covers is missing
+        if size < segment.end_position:  # The file is shorter than its index file says.
             segment = _empty(header, spec, config.index_interval_bytes)
             await scan_frames(file, segment, summary.last_index if summary is not None else 0)
             raise BrokenLog.at(segment, "the file is too short", anchors)
@@ -212,7 +218,9 @@ async def _load(
 async def _checked_header(
     file: DiskFile, spec: ReplicaSpec, name: tuple[int, int], previous: Segment | None
 ) -> SegmentHeader | None:
-    """Read the header of the segment with this name after ``previous``; None if it is not valid there."""
+    """Read a segment's header. Return None if it is corrupt, does not match ``name``, or does not follow
+    ``previous``.
+    """
     try:
         header = decode_segment_header(await file.read(0, SEGMENT_HEADER_BYTES), file.path)
     except DamagedData:
@@ -238,13 +246,16 @@ async def _usable_summary(disk: Disk, path: str, of: tuple[int, int, int]) -> Se
     try:
         summary = await read_summary(disk, index_path)
     except (FileNotFoundError, DamagedData):
-        return None  # not needed: the frames hold the same information
+        return None  # The index file is optional, because the segment holds the same information.
     found = summary.replica_id, summary.base_index, summary.base_offset
-    return summary if found == of else None  # else the disk has put another segment's file here
+    # A mismatch means that the disk wrote another segment's index here.
+    return summary if found == of else None
 
 
 async def _restore(disk: Disk, segment: Segment, summary: SegmentSummary) -> None:
-    """Set the segment's state from its index file. Load the index itself if the segment will grow."""
+    """Restore the segment's state from its index file. The sparse index itself is loaded only if the segment
+    can still grow.
+    """
     if summary.is_ended or summary.end_position >= segment.spec.segment_bytes:
         segment.restore(summary, None)
         return

@@ -1,6 +1,9 @@
-"""Repairs damaged segments and snapshots with bytes from peers, and serves such bytes to them.
+"""Repairs damaged segments and snapshots with data from peers, and serves such data to peers.
 
-Imports what is below it in storage, ``recovery`` included. Begin reading at ``segments/damage`` (why the
-bytes of any peer can be trusted), then ``damage_registry`` (what is damaged) and ``log_repair``. The requests
-to peers are in ``raftlog.broker.hosting.replica_repair``.
+A *frame* is the encoded form of one log entry. An *anchor* is an entry whose CRC is already known, so that it
+can prove the frames before it correct.
+
+This package imports the lower storage layers, including ``recovery``. Start reading at ``segments/damage``
+(why data from any peer can be trusted), then ``damage_registry`` (what is damaged) and ``log_repair``. The
+requests to peers are in ``raftlog.broker.hosting.replica_repair``.
 """

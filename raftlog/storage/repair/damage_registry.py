@@ -1,13 +1,15 @@
-"""What is damaged on a broker's disk and can be repaired with bytes from peers.
+"""Tracks the damage on a broker's disk that can be repaired with data from peers.
 
-A replica that could not be recovered does not run: it is not among the logs, and nothing can be appended to
-it. What the journal holds of it is kept in memory, because it continues the repaired segments, and peers may
-need it meanwhile. The journal copies it to each new file, so that no old file is kept for it.
+A replica that could not be recovered does not run. It is not among the store's logs, and nothing can be
+appended to it. Its journal (WAL) records are kept in memory, because they continue the repaired segments, and
+peers may need them in the meantime. The journal copies them to each new file, so that no old file has to be
+kept for them.
 
-A running replica may have segments and snapshots in which damage was found. Reading these parts fails, and
-everything else continues.
+A running replica may also have damaged segments and snapshots. Reads of those parts fail, but everything else
+keeps working.
 
-What no replica has any more is *left out*: the log goes on behind it, and readers are told what is missing.
+Entries that no replica has any more are *skipped* (``leave_out``). The log continues after them, and readers
+are told what is missing.
 """
 
 from __future__ import annotations
@@ -49,17 +51,18 @@ ReopenReplica = Callable[[RecoveredReplica], Awaitable[None]]
 
 
 class DamageRegistry:
-    """All known damage on one disk.
+    """Tracks all known damage on one disk.
 
     Args:
-        logs: the running replicas.
-        reopen: called with a repaired replica that could be recovered; adds it to the running ones.
+        logs: The logs of the running replicas.
+        wake: Called with a replica that has been repaired and recovered, to add it to the running ones.
 
     Attributes:
-        unrecovered: the replicas that do not run, by id.
-        begun_anew: ids of replicas whose logs begin behind a peer's snapshot. They may lack volumes.
-        missing: what was left out of logs, by replica id.
-        on_damage_found: called with a running replica's id when damage is found in one of its files.
+        unrecovered: The replicas that are too damaged to run, by id.
+        begun_anew: The ids of the replicas whose logs were restarted after a peer's snapshot. They may lack
+            volume files.
+        missing: The permanently lost ranges that each log skips, by replica id.
+        on_damage_found: Called with a running replica's id when damage is found in one of its files.
     """
 
     def __init__(
@@ -76,24 +79,26 @@ class DamageRegistry:
         self._segments: dict[int, dict[int, Segment]] = {}
         self._snapshots: dict[int, set[int]] = {}
         self._whole: dict[int, list[Segment]] = {}
-        """The first segments of unrecovered replicas, up to the damage. Each look begins behind them."""
+        """For each unrecovered replica, the intact segments before the damage. The next recovery attempt
+        resumes after them.
+        """
 
     # -- what is known ---------------------------------------------------------------------------------------
 
     @property
     def needing_repair(self) -> list[int]:
-        """Ids of all replicas with something to repair."""
+        """The ids of all replicas that have something to repair."""
         return sorted({*self.unrecovered, *self._segments, *self._snapshots})
 
     def has_damage(self, replica_id: int) -> bool:
-        """Whether a running replica has damaged files, or lacks volumes."""
+        """Return whether a running replica has damaged files or lacks volume files."""
         if replica_id in self._segments or replica_id in self._snapshots:
             return True
         log = self._logs.get(replica_id)
         return log is not None and log.volumes.is_impaired
 
     def spec_of(self, replica_id: int) -> ReplicaSpec | None:
-        """The replica's description; None if it was removed."""
+        """Return the replica's spec, or None if the replica was removed."""
         damaged = self.unrecovered.get(replica_id)
         if damaged is not None:
             return damaged.spec
@@ -101,13 +106,13 @@ class DamageRegistry:
         return log.spec if log is not None else None
 
     def replicas_of(self, topic_id: bytes, partition: int) -> list[int]:
-        """Ids of all replicas of a partition on this disk, damaged ones included."""
+        """Return the ids of all replicas of a partition on this disk, including damaged ones."""
         specs = [log.spec for log in self._logs.values()]
         specs += [damaged.spec for damaged in self.unrecovered.values()]
         return [spec.replica_id for spec in specs if (spec.topic_id, spec.partition) == (topic_id, partition)]
 
     def add_damaged_segment(self, segment: Segment) -> None:
-        """Damage was found in a segment of a running replica."""
+        """Record that a segment of a running replica is damaged."""
         replica_id = segment.spec.replica_id
         known = self._segments.setdefault(replica_id, {})
         if segment.base_index not in known:
@@ -115,22 +120,25 @@ class DamageRegistry:
             self.on_damage_found(replica_id)
 
     def add_damaged_snapshot(self, replica_id: int, index: int) -> None:
-        """The snapshot of a running replica is corrupt or missing."""
+        """Record that a snapshot of a running replica is corrupt or missing."""
         known = self._snapshots.setdefault(replica_id, set())
         if index not in known:
             known.add(index)
             self.on_damage_found(replica_id)
 
     def add_damaged_volume(self, replica_id: int, volume: Volume) -> None:
-        """Damage was found in a volume of a running replica, which fetches it again
-        (``broker/partitions/compaction.py``)."""
+        """Record that a volume file of a running replica is damaged. The replica then fetches it again
+        (``broker/partitions/compaction.py``).
+        """
         log = self._logs.get(replica_id)
         if log is not None and volume in log.volumes.listed and volume not in log.volumes.damaged:
             log.volumes.damaged.add(volume)
             self.on_damage_found(replica_id)
 
     def add_damaged_file(self, replica_id: int, path: str) -> None:
-        """A compaction has found damage in a segment or volume of a running replica."""
+        """Record that compaction found damage in the segment or volume file at ``path`` of a running
+        replica.
+        """
         log = self._logs.get(replica_id)
         if log is not None:
             for segment in log.segments:
@@ -141,7 +149,7 @@ class DamageRegistry:
                     self.add_damaged_volume(replica_id, volume)
 
     def forget(self, replica_id: int) -> None:
-        """The replica was removed."""
+        """Drop everything that is recorded about a removed replica."""
         self.unrecovered.pop(replica_id, None)
         self._whole.pop(replica_id, None)
         self._segments.pop(replica_id, None)
@@ -151,11 +159,11 @@ class DamageRegistry:
     # -- repair ----------------------------------------------------------------------------------------------
 
     async def next_damage(self, replica_id: int) -> DamagedData | None:
-        """Look for damage that remains.
+        """Find the replica's next remaining damage.
 
         Returns:
-            A BrokenLog or BrokenSnapshot to repair next; another DamagedData if it cannot be repaired; None
-            if nothing is damaged any more, and the replica runs.
+            A BrokenLog or BrokenSnapshot to repair next, or another DamagedData if the damage cannot be
+            repaired. The result is None if no damage is left, in which case the replica is running.
         """
         damaged = self.unrecovered.get(replica_id)
         if damaged is not None:
@@ -181,7 +189,7 @@ class DamageRegistry:
             damaged.error = error
             return error
         self._whole.pop(spec.replica_id, None)
-        if spec.replica_id in self.unrecovered:  # else it was removed meanwhile
+        if spec.replica_id in self.unrecovered:  # Otherwise the replica was removed in the meantime.
             await self._reopen(found)
         return None
 
@@ -211,26 +219,26 @@ class DamageRegistry:
         return None
 
     async def load_missing(self) -> None:
-        """Read what was left out before."""
+        """Load the list of permanently lost ranges that earlier repairs skipped."""
         self.missing = await load_missing(self._disk)
 
     def mark_missing(self, log: ReplicaLog) -> None:
-        """Tell a log what was left out of it, before it is read."""
+        """Attach the known lost ranges to a log's segments. Call this before the log is read."""
         parts = self.missing.get(log.spec.replica_id, ())
         for segment in log.segments if parts else ():
             segment.missing = tuple(part for part in parts if part.base_index == segment.base_index)
 
     async def leave_out(self, damage: DamagedData, replica_id: int) -> bool:
-        """Let the log go on behind entries that nobody has any more.
+        """Skip entries that no replica has any more, so that the log can continue after them.
 
         Args:
-            damage: what :meth:`next_damage` has returned for this replica.
+            damage: The damage that :meth:`next_damage` returned for this replica.
 
         Returns:
-            False if that is not possible.
+            False if the entries cannot be skipped.
 
         Raises:
-            StorageFull, StorageFailed: the device.
+            StorageFull, StorageFailed: The disk is full or has failed.
         """
         damaged, log = self.unrecovered.get(replica_id), self._logs.get(replica_id)
         known = set(self.missing.get(replica_id, ()))
@@ -241,7 +249,7 @@ class DamageRegistry:
             running = [each for each in log.segments if each.base_index == base_index]
             found = await leave_out_of_running(self._disk, running[0]) if running else ()
             self._segments.get(replica_id, {}).pop(base_index, None)
-            # Others were dropped with their segments.
+            # Forget the ranges of segments that were dropped, and the old ranges of this segment.
             known = {part for part in known if log.first_index <= part.base_index != base_index}
         else:
             return False
@@ -266,12 +274,12 @@ class DamageRegistry:
         return LogRepair(self._disk, broken, await find_anchors(self._disk, broken))
 
     async def replace_snapshot(self, replica_id: int, index: int, data: Buffer) -> None:
-        """Replace a damaged snapshot by a peer's. The peer's file has the same bytes, because it is a
-        snapshot of the same state of the same Raft group.
+        """Replace a damaged snapshot with a peer's copy. The peer's file is identical, because it captures
+        the same state of the same Raft group.
 
         Raises:
-            DamagedData: the bytes are corrupt, or do not fit the log.
-            StorageFull, StorageFailed: the device.
+            DamagedData: The data is corrupt, or does not match the log.
+            StorageFull, StorageFailed: The disk is full or has failed.
         """
         path = snapshot_path(replica_id, index)
         snapshot = parse_snapshot(data, index, path)
@@ -284,16 +292,17 @@ class DamageRegistry:
             log.snapshots.sort()
 
     async def start_after_snapshot(self, replica_id: int, index: int, data: Buffer) -> bool:
-        """Let the log of an unrecovered replica begin after a peer's snapshot at ``index``. No peer has the
-        entries below any more, because retention has removed them. The replica keeps its term, its vote and
-        all later entries.
+        """Make the log of an unrecovered replica start after a peer's snapshot at ``index``.
+
+        This is used when retention has removed the earlier entries from all peers. The replica keeps its
+        term, its vote and all later entries.
 
         Returns:
-            False if its log does not continue from there.
+            False if the replica's log does not continue from that snapshot.
 
         Raises:
-            DamagedData: the snapshot is corrupt.
-            StorageFull, StorageFailed: the device.
+            DamagedData: The snapshot is corrupt.
+            StorageFull, StorageFailed: The disk is full or has failed.
         """
         path = snapshot_path(replica_id, index)
         snapshot = parse_snapshot(data, index, path)
@@ -307,14 +316,14 @@ class DamageRegistry:
         if not follows:
             return False
         await self._disk.replace_file(path, bytes(data))
-        # This is not written: if the process ends before the journal's next checkpoint, the next start finds
-        # the same damage and repairs it in the same way.
+        # This change is not persisted yet. If the process ends before the journal's next checkpoint, the next
+        # start finds the same damage and repairs it in the same way.
         damaged.checkpoint = msgspec.structs.replace(damaged.checkpoint, first_index=index + 1)
         self.begun_anew.add(replica_id)
         return True
 
     async def drop_snapshot(self, replica_id: int, index: int) -> bool:
-        """Remove a damaged snapshot of a running replica, unless its log begins after it.
+        """Remove a damaged snapshot of a running replica, unless its log starts after that snapshot.
 
         Returns:
             False if the log needs the snapshot.
@@ -332,21 +341,21 @@ class DamageRegistry:
     # -- for peers -------------------------------------------------------------------------------------------
 
     async def read_frames(self, replica_id: int, index: int, prev_crc: int, bytes_max: int) -> bytes:
-        """Frames from ``index`` on, from wherever this disk has them, whatever else is damaged.
+        """Read encoded entries (frames) from ``index`` on for a peer, from any intact place on this disk.
 
         Args:
-            prev_crc: crc of the entry before ``index``; only frames that follow it are returned.
-            bytes_max: soft limit; at least one frame is returned if there is one.
+            prev_crc: The CRC of the entry before ``index``. Only frames that chain from it are returned.
+            bytes_max: A soft limit. At least one frame is returned if there is one.
 
         Returns:
-            Contiguous valid frames; b"" if there are none.
+            Consecutive valid frames, or b"" if there are none.
         """
         log = self._logs.get(replica_id)
         if log is not None and log.first_index <= index <= log.last_index:
             try:
                 entries = await log.entries(index, log.last_index + 1, bytes_max)
             except (DamagedData, StorageFailed):
-                pass  # the undamaged parts may still have these frames
+                pass  # The undamaged parts of the files may still have these entries.
             else:
                 return run_from_entries(entries, index, prev_crc, bytes_max)
         damaged = self.unrecovered.get(replica_id)
@@ -356,8 +365,9 @@ class DamageRegistry:
     async def read_snapshot_chunk(
         self, replica_id: int, index: int, position: int, size: int
     ) -> tuple[bytes, int]:
-        """At most ``size`` bytes of a snapshot's file, and the size of the whole file; (b"", 0) if there is
-        none. The bytes are not checked here: the receiver does that."""
+        """Return up to ``size`` bytes of a snapshot file and the file's total size, or (b"", 0) if there is
+        no such file. The receiver verifies the bytes, so they are not checked here.
+        """
         path = snapshot_path(replica_id, index)
         try:
             file = await self._disk.open(path)
@@ -370,4 +380,4 @@ class DamageRegistry:
 
 
 def _ignore(replica_id: int) -> None:
-    """Default of ``on_damage_found``."""
+    """Do nothing. This is the default ``on_damage_found`` callback."""

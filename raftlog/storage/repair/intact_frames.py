@@ -1,6 +1,7 @@
-"""Finds valid frames in damaged files.
+"""Finds valid frames (encoded log entries) in damaged segment files.
 
-It only reads, and may run beside everything else. Checksums prove everything that it returns.
+This module only reads, so it can run concurrently with anything else. Everything that it returns is verified
+by checksums.
 """
 
 from __future__ import annotations
@@ -35,10 +36,10 @@ from raftlog.storage.segments.segment import (
 )
 
 READ_BYTES: Final = 256 << 10
-"""How much to read at a time: little, because this runs on the broker's event loop beside everything else."""
+"""The size of each read. It is small because the scan shares the broker's event loop with other work."""
 
 _SEGMENTS_AHEAD: Final = 4
-"""So many intact headers behind the damage are known to a repair."""
+"""The maximum number of intact segment headers after the damage from which a repair collects known CRCs."""
 
 _ANY_FRAME: Final = re.compile(
     # length < 2^27 | crc | prev_crc | kind | version | term < 2^32 | index < 2^48
@@ -47,10 +48,10 @@ _ANY_FRAME: Final = re.compile(
 
 
 async def find_first_damage(disk: Disk, segment: Segment) -> BrokenLog | None:
-    """Read the flushed frames of a running log's segment.
+    """Scan the flushed entries in a segment of a running log for damage.
 
     Returns:
-        The first damage; None if all frames are valid.
+        The first damage, or None if all entries are valid.
     """
     anchors = {(segment.last_index, segment.last_crc)}
     fresh = segment.unread()
@@ -78,12 +79,14 @@ async def find_first_damage(disk: Disk, segment: Segment) -> BrokenLog | None:
 
 
 async def find_anchors(disk: Disk, broken: BrokenLog) -> frozenset[Anchor]:
-    """All entries after the damage whose crcs this disk knows: those that ``broken`` names, the entry before
-    the next valid frame in the file, and those before the following segments. The next valid frame may belong
-    to another log, if a write went to the wrong place. So the beginning of the run of frames that leads to a
-    known entry counts as well.
+    """Return the *anchors* for a repair: the entries after the damage whose CRCs this disk knows.
 
-    A few of the following segments are enough, because a repair ends at the first anchor that it reaches."""
+    These are the entries that ``broken`` names, the entry before the next valid frame in the file, and the
+    entries before the following segments. The next valid frame may belong to another log if a write was
+    misdirected, so the start of the run of frames that leads to a known entry is included too.
+
+    A few of the following segments are enough, because a repair stops at the first anchor that it reaches.
+    """
     segment = broken.segment
     needed = segment.last_index + 1 if segment.header_written else segment.last_index
     reach = max(index for index, _ in broken.anchors)
@@ -123,15 +126,17 @@ async def find_anchors(disk: Disk, broken: BrokenLog) -> frozenset[Anchor]:
 async def frames_after(
     file: DiskFile, start: int, lowest: int, highest: int
 ) -> AsyncIterator[tuple[int, FrameHeader]]:
-    """Positions and headers of the valid frames from ``start`` on that have an index in this range."""
+    """Yield the position and header of each valid frame (encoded entry) from ``start`` on whose index is
+    between ``lowest`` and ``highest``.
+    """
     end = start
     async for position, data in _windows(file, start):
         for match in _ANY_FRAME.finditer(data):
             at = position + match.start()
             if at < end:
-                continue  # inside a valid frame
+                continue  # This match is inside a frame that was already yielded.
             if len(data) - match.start() < FRAME_HEADER_BYTES:
-                break  # it is complete in the next window
+                break  # The next window contains this header in full.
             header = FrameHeader(data, match.start())
             if not lowest <= header.index <= highest:
                 continue
@@ -155,14 +160,15 @@ async def _anchor_of_header(disk: Disk, path: str) -> set[Anchor]:
 
 
 async def read_intact_frames(disk: Disk, replica_id: int, index: int, prev_crc: int, bytes_max: int) -> bytes:
-    """Frames from ``index`` on, from a replica's segment files in whatever state they are.
+    """Read encoded entries (frames) from ``index`` on from a replica's segment files, even if those are
+    damaged.
 
     Args:
-        prev_crc: crc of the entry before ``index``; only a frame that follows it is returned.
-        bytes_max: soft limit; at least one frame is returned if there is one.
+        prev_crc: The CRC of the entry before ``index``. Only frames that chain from it are returned.
+        bytes_max: A soft limit. At least one frame is returned if there is one.
 
     Returns:
-        Contiguous valid frames; b"" if the files have none.
+        Consecutive valid frames, or b"" if the files have none.
     """
     names = await disk.list(replica_folder(replica_id))
     parsed = [name for name in map(parse_segment_name, names) if name is not None and name[0] <= index]
@@ -170,7 +176,7 @@ async def read_intact_frames(disk: Disk, replica_id: int, index: int, prev_crc: 
         try:
             file = await disk.open(segment_path(replica_id, *name))
         except FileNotFoundError:
-            continue  # removed meanwhile
+            continue  # The file was removed after it was listed.
         try:
             found = await _find_run(file, index, prev_crc, bytes_max)
         finally:
@@ -199,7 +205,9 @@ async def _find_run(file: DiskFile, index: int, prev_crc: int, bytes_max: int) -
 
 
 async def _windows(file: DiskFile, position: int) -> AsyncIterator[tuple[int, bytes]]:
-    """Yield (position, bytes) of a file. They overlap, so each frame's header is complete in one of them."""
+    """Yield (position, bytes) windows of a file. The windows overlap, so each frame header is complete in at
+    least one of them.
+    """
     while True:
         data = await file.read(position, READ_BYTES)
         if len(data) < FRAME_HEADER_BYTES:
@@ -209,7 +217,7 @@ async def _windows(file: DiskFile, position: int) -> AsyncIterator[tuple[int, by
 
 
 async def _is_valid_frame(file: DiskFile, position: int, known: bytes, length: int) -> bool:
-    """Whether a valid frame of ``length`` bytes begins at ``position``."""
+    """Return whether a valid frame (encoded entry) of ``length`` bytes starts at ``position``."""
     if not FRAME_HEADER_BYTES <= length <= FRAME_BYTES_MAX:
         return False
     data = known if len(known) >= length else await file.read(position, length)
@@ -221,8 +229,11 @@ async def _is_valid_frame(file: DiskFile, position: int, known: bytes, length: i
 
 
 def valid_run(data: Buffer, index: int, prev_crc: int, bytes_max: int) -> bytes:
-    """The valid frames at the beginning of ``data``, from ``index`` on, each following the one before and the
-    first following ``prev_crc``: as many as ``bytes_max`` allows, but at least one if there is one."""
+    """Return the valid frames (encoded entries) at the start of ``data`` that form a chain from ``index`` and
+    ``prev_crc``.
+
+    The result is limited to ``bytes_max`` bytes, but includes the first valid frame even if that is larger.
+    """
     end = 0
     try:
         for header, at in iter_frames(data):
@@ -240,7 +251,7 @@ def valid_run(data: Buffer, index: int, prev_crc: int, bytes_max: int) -> bytes:
 def run_from_entries(
     entries: Iterable[Entry] | Sequence[Entry], index: int, prev_crc: int, bytes_max: int
 ) -> bytes:
-    """As :func:`valid_run`, from entries in memory."""
+    """Return a chain of encoded entries like :func:`valid_run` does, but take them from entries in memory."""
     run: list[Buffer] = []
     size = 0
     for entry in entries:

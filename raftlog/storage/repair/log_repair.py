@@ -1,13 +1,13 @@
-"""Repairs a replica's log with frames from peers.
+"""Repairs a replica's log with frames (encoded entries) from peers.
 
-A :class:`LogRepair` takes frames that follow the last valid one. It collects them in a separate file until
-they reach an anchor, an entry whose crc was known before. Only that proves that they are the missing frames,
-and not entries at the same indexes that were never committed. Then they are written where they belong: the
-same bytes at the same positions.
+A :class:`LogRepair` accepts frames that follow the last valid one. It collects them in a temporary file until
+they reach an *anchor*, an entry whose CRC was already known. Only that proves that they are the missing
+frames, and not uncommitted entries with the same indexes. They are then written to their segments, with the
+same bytes at the same positions as before the damage.
 
-A crash at any moment is harmless. Before the proof only the separate file has changed, which recovery
-removes. While the frames are put in place, right bytes replace damaged ones. Whatever part of that survives,
-the next look at the log finds the rest.
+A crash is harmless at any point. Before the proof, only the temporary file has changed, and recovery removes
+it. While the frames are being put in place, correct bytes replace damaged ones. However much of that
+survives, the next check of the log finds the remaining damage.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from raftlog.storage.segments.damage import Anchor, BrokenLog
 from raftlog.storage.segments.segment import Segment, batch_fields, replica_folder
 
 _RUN_BYTES: Final = 4 << 20
-"""How much is written and synced at a time."""
+"""The number of bytes to write and sync at a time."""
 
 
 class LogRepair:
-    """The repair of one break in a log.
+    """Repairs one damaged range of a log.
 
     Args:
-        disk: of the damaged replica.
-        broken: where the break is, and which later entries are known.
-        anchors: from :func:`~raftlog.storage.repair.intact_frames.find_anchors`.
+        disk: The disk of the damaged replica.
+        broken: Describes where the damage starts, and which later entries are known.
+        anchors: The entries with known CRCs, from :func:`~raftlog.storage.repair.intact_frames.find_anchors`.
 
     Attributes:
-        index: of the next frame needed.
-        prev_crc: crc of the entry before that.
-        last_index: no frame above this index is needed.
+        index: The index of the next entry that is needed.
+        prev_crc: The CRC of the entry before ``index``.
+        last_index: No entry above this index is needed.
     """
 
     def __init__(self, disk: Disk, broken: BrokenLog, anchors: frozenset[Anchor]) -> None:
@@ -57,8 +57,9 @@ class LogRepair:
 
     @property
     def is_proven(self) -> bool:
-        """Whether the frames so far have reached an anchor. If only a segment's header is damaged, no frames
-        are needed."""
+        """True if the entries received so far lead to an anchor (an entry with a known CRC). If only a
+        segment's header is damaged, no entries are needed.
+        """
         if self._proven_size:
             return True
         index, crc = self._first
@@ -66,15 +67,17 @@ class LogRepair:
 
     @property
     def is_disproven(self) -> bool:
-        """Whether the frames so far are proven wrong: they have passed all anchors without reaching one."""
+        """True if the entries received so far are wrong: they have passed all anchors (entries with known
+        CRCs) without matching any.
+        """
         return not self.is_proven and self.index > self.last_index
 
     async def add(self, data: Buffer) -> None:
-        """Add frames.
+        """Add frames (encoded entries) received from a peer.
 
         Raises:
-            CorruptFrame: they are corrupt, or do not follow the frames before.
-            StorageFull, StorageFailed: the device.
+            CorruptFrame: The frames are corrupt, or do not follow the previous ones.
+            StorageFull, StorageFailed: The disk is full or has failed.
         """
         run = valid_run(data, self.index, self.prev_crc, len(data))
         if not run:
@@ -93,16 +96,17 @@ class LogRepair:
         self._size += at
 
     def discard_frames(self) -> None:
-        """Discard the frames so far, because they do not lead to an anchor."""
+        """Discard the entries received so far, because they do not lead to an entry with a known CRC."""
         ensure(not self.is_proven)
         self.index, self.prev_crc = self._first
         self._size = 0
 
     async def apply(self) -> None:
-        """Write the frames where they belong, with the headers of segments that they begin, and sync them.
+        """Write the verified entries to their segments, add the headers of any segments that they start, and
+        sync.
 
         Raises:
-            StorageFull, StorageFailed: the device. The call may be repeated.
+            StorageFull, StorageFailed: The disk is full or has failed. The call may be retried.
         """
         ensure(self.is_proven)
         writer = _Writer(self._disk, self._segment)
@@ -111,14 +115,16 @@ class LogRepair:
         await writer.flush()
 
     async def close(self) -> None:
-        """Remove the separate file."""
+        """Remove the temporary file."""
         if self._file is not None:
             self._file.close()
             self._file = None
             await self._disk.remove(self._path)
 
     async def _frames(self) -> AsyncIterator[memoryview]:
-        """The collected frames, checked again because they were on a disk."""
+        """Yield the collected frames (encoded entries), verifying them again because they were stored on
+        disk.
+        """
         position, data, at = 0, b"", 0
         while position + at < self._proven_size:
             left = len(data) - at
@@ -133,7 +139,9 @@ class LogRepair:
 
 
 class _Writer:
-    """Writes frames from a position of one segment on, and continues in the next ones."""
+    """Writes repaired entries from a given position in one segment, and continues into the following
+    segments.
+    """
 
     def __init__(self, disk: Disk, segment: Segment) -> None:
         self._disk = disk
@@ -146,7 +154,7 @@ class _Writer:
         self._run_bytes = 0
 
     async def add(self, frame: memoryview) -> None:
-        """Add the next frame."""
+        """Add the next encoded entry."""
         header = FrameHeader(frame)
         self._run.append(bytes(frame))
         self._run_bytes += header.length
@@ -162,7 +170,7 @@ class _Writer:
             await self.flush()
 
     async def flush(self) -> None:
-        """Write and sync the frames so far, and the header of their segment if it is missing."""
+        """Write and sync the buffered entries, and their segment's header if it is missing."""
         if not self._run and (self._has_rolled or not self._header_due):
             return
         file = await self._disk.open(self._segment.path, create=True)

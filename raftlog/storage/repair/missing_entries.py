@@ -1,6 +1,6 @@
-"""Lets a log go on although the journal lacks some of its entries, and nobody has them any more.
+"""Lets a log continue when entries are missing from the journal (WAL) and no replica has them any more.
 
-What the journal holds is written to segments, in which the missing entries are left out.
+The entries that the journal still holds are written to segments, in which the missing ones are skipped.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from raftlog.storage.segments.segment import Segment, batch_base_offset
 async def leave_out_of_journal(
     disk: Disk, damaged: UnrecoveredReplica, last: Segment
 ) -> tuple[MissingRecords, ...]:
-    """Write the journal's entries of a replica to its segments.
+    """Write a damaged replica's journal entries to its segments, skipping the entries that are missing.
 
     Args:
-        last: the replica's newest segment.
+        last: The replica's newest segment.
 
     Returns:
-        What is missing between the entries; () if nothing was changed, because nobody knows at which offset
-        the log would go on.
+        The missing ranges. If the offset at which the log would continue is unknown, nothing is changed and
+        the result is empty.
     """
     source, replica_id = ReferencedFrames(disk), damaged.spec.replica_id
     held: list[Entry] = []
@@ -67,7 +67,7 @@ def _next(segment: Segment) -> Segment:
 
 
 def _skip(segment: Segment, following: Sequence[Entry]) -> MissingRecords:
-    """Leave out the entries before ``following``. Zeros take their place in the file."""
+    """Skip the missing entries before ``following``. A block of zeros takes their place in the file."""
     index, position, entry = segment.index, segment.end_position, following[0]
     assert index is not None, "a segment that grows has its index"
     offset = next(batch_base_offset(each.frame) for each in following if each.kind == BATCH)

@@ -1,15 +1,17 @@
-"""Lets a log go on behind entries that are damaged or lost and that nobody has any more.
+"""Lets a log continue after damaged or lost entries that no replica has any more.
 
-The segment's frames stay as they are. Its index gets a granule for each damaged part, so that readers find
-the valid frames behind it::
+The frames (encoded entries) in the segment stay as they are. The segment's sparse index gets an item for each
+damaged range, so that readers can find the valid frames after it::
 
     frames    | 7 | 8 | ### no valid frames ### | 14 | 15 | …
-    index       ^       ^ 9, a missing part       ^ 14
+    index       ^       ^ 9, a missing range      ^ 14
 
-A frame behind the damage counts as valid if the chain of checksums leads from it to an entry whose crc is
-known, from the damaged frame's header, the index file or the journal: a disk may have written another log's
-frames there. If there is none, the segment ends with the missing part, and the log continues in another one.
-Which parts are missing is in the file MISSING of the broker's directory.
+A faulty disk may have written another log's frames after the damage. A frame there therefore counts as valid
+only if the checksum chain leads from it to an entry whose CRC is known from the damaged frame's header, the
+index file or the journal (WAL). If there is no such frame, the segment ends with the missing range, and the
+log continues in a new segment.
+
+The missing ranges are listed in the file ``MISSING`` in the broker's directory.
 """
 
 from __future__ import annotations
@@ -58,38 +60,39 @@ class _Missing(msgspec.Struct, frozen=True, array_like=True):
 
 
 async def load_missing(disk: Disk) -> dict[int, tuple[MissingRecords, ...]]:
-    """What each replica lacks for good, by replica id."""
+    """Return the permanently lost ranges of each replica, by replica id."""
     try:
         data = await disk.read_file(MISSING_PATH)
         return decode_checked_as(_Missing, _MAGIC, _VERSION, data, MISSING_PATH).replicas
     except (FileNotFoundError, DamagedData):
-        return {}  # readers find the damage again
+        return {}  # Without the list, readers simply discover the damage again.
 
 
 async def store_missing(disk: Disk, replicas: Mapping[int, tuple[MissingRecords, ...]]) -> None:
-    """Write it."""
+    """Write the list of permanently lost ranges to the ``MISSING`` file."""
     body = msgspec.msgpack.encode(_Missing(dict(replicas)))
     await disk.replace_file(MISSING_PATH, encode_checked(_MAGIC, _VERSION, body))
 
 
 @dataclass(frozen=True, slots=True)
 class _End:
-    """What is known of the last entry that a segment holds."""
+    """Describes the last entry of a segment."""
 
     index: int
     term: int
     crc: int
     offset: int
-    """Record offset after it."""
+    """The record offset after the segment's last entry."""
     position: int = 0
-    """Where its frame ends; 0: unknown."""
+    """The file position at which the last entry ends, or 0 if unknown."""
 
 
 async def leave_out_of_running(disk: Disk, segment: Segment) -> tuple[MissingRecords, ...]:
-    """Make the valid frames of a running log's segment readable that are behind damaged ones.
+    """Skip the damaged ranges in a running log's segment, so that the valid entries after them become
+    readable.
 
     Returns:
-        The damaged parts.
+        The damaged ranges.
     """
     end = _End(
         segment.last_index, segment.last_term, segment.last_crc, segment.end_offset, segment.end_position
@@ -97,7 +100,7 @@ async def leave_out_of_running(disk: Disk, segment: Segment) -> tuple[MissingRec
     found = await _survey(disk, segment, end)
     assert found.index is not None
     if segment.index is not None:
-        _extend(found.index, segment.index, end.position)  # it may have grown meanwhile
+        _extend(found.index, segment.index, end.position)  # The segment may have grown during the scan.
     segment.index, segment.missing = found.index, found.missing
     if segment.sealed:
         await write_index(disk, segment.index_path, segment.summary(), found.index)
@@ -105,7 +108,7 @@ async def leave_out_of_running(disk: Disk, segment: Segment) -> tuple[MissingRec
 
 
 def _extend(index: SparseIndex, other: SparseIndex, position: int) -> None:
-    """Add the granules of ``other`` from ``position`` on."""
+    """Append the items of the index ``other`` from ``position`` on to ``index``."""
     for at, *granule in zip(
         other.positions, other.indexes, other.offsets, other.max_before, other.prev_crcs, strict=True
     ):
@@ -114,11 +117,12 @@ def _extend(index: SparseIndex, other: SparseIndex, position: int) -> None:
 
 
 async def leave_out(disk: Disk, broken: BrokenLog, checkpoint: Checkpoint) -> tuple[MissingRecords, ...]:
-    """The same for a log that recovery could not put together. Afterwards recovery gets past this segment.
+    """Skip the damaged ranges in a segment of a log that could not be recovered, so that the next recovery
+    gets past this segment. Return those ranges.
 
     Args:
-        broken: what recovery has found.
-        checkpoint: of the replica, from the journal.
+        broken: The damage that recovery found.
+        checkpoint: The replica's checkpoint from the journal.
     """
     end = await _find_end(disk, broken.segment, checkpoint)
     found = await _survey(disk, broken.segment, end)
@@ -128,7 +132,9 @@ async def leave_out(disk: Disk, broken: BrokenLog, checkpoint: Checkpoint) -> tu
 
 
 async def _find_end(disk: Disk, segment: Segment, checkpoint: Checkpoint) -> _End:
-    """The segment ends before the next one that is flushed, or with the checkpoint."""
+    """Find the segment's last entry. It is the one before the next flushed segment, or else the checkpoint's
+    entry.
+    """
     replica_id = segment.spec.replica_id
     names = [name for name in map(parse_segment_name, await disk.list(replica_folder(replica_id))) if name]
     for base_index, base_offset in sorted(names):
@@ -145,7 +151,7 @@ async def _find_end(disk: Disk, segment: Segment, checkpoint: Checkpoint) -> _En
 
 
 async def _survey(disk: Disk, segment: Segment, end: _End) -> Segment:
-    """Read a whole segment; returns it with the parts that are missing."""
+    """Scan a whole segment file, and return a new Segment object that lists its missing ranges."""
     found = segment.unread()
     file = await disk.open(segment.path, create=True)
     try:
@@ -167,18 +173,20 @@ async def _survey(disk: Disk, segment: Segment, end: _End) -> Segment:
 
 
 async def _indexed_crcs(disk: Disk, segment: Segment) -> dict[int, int]:
-    """Index -> crc of the entries before the granules in the segment's index file."""
+    """Return the entry CRCs that the segment's index file records, by log index."""
     try:
         _, index = await read_index(disk, segment.index_path)
     except (FileNotFoundError, DamagedData):
         return {}
     if index.first != (segment.base_index, segment.prev_crc):
-        return {}  # it belongs to another segment
+        return {}  # The index file belongs to another segment.
     return {at - 1: crc for at, crc in zip(index.indexes, index.prev_crcs, strict=True)}
 
 
 async def _is_proven(file: DiskFile, position: int, header: FrameHeader, known: Mapping[int, int]) -> bool:
-    """Whether the frame at ``position`` belongs to this log."""
+    """Return whether the frame (encoded entry) at ``position`` belongs to this log, by following its checksum
+    chain to a known CRC.
+    """
     index, crc = header.index - 1, header.prev_crc
     while index not in known:
         head = await file.read(position, FRAME_HEADER_BYTES)
@@ -195,7 +203,7 @@ async def _is_proven(file: DiskFile, position: int, header: FrameHeader, known: 
 async def _skip_part(
     disk: Disk, file: DiskFile, segment: Segment, end: _End, known: Mapping[int, int]
 ) -> None:
-    """Add the part up to the next valid frame, or up to the end, as missing."""
+    """Mark the range up to the next valid entry, or up to the segment's end, as missing."""
     start = segment.end_position
     following: tuple[int, FrameHeader] | None = None
     offset = end.offset
@@ -203,7 +211,8 @@ async def _skip_part(
     if len(head) == FRAME_HEADER_BYTES:
         damaged = FrameHeader(head)
         if (damaged.index, damaged.prev_crc) == (segment.last_index + 1, segment.last_crc):
-            known = {damaged.index: damaged.crc, **known}  # its header seems to be whole
+            # The damaged entry's header looks intact, so use its CRC.
+            known = {damaged.index: damaged.crc, **known}
     async for position, header in frames_after(file, start, segment.last_index + 2, end.index):
         if following is None:
             if not await _is_proven(file, position, header, known):
@@ -217,7 +226,7 @@ async def _skip_part(
         after = replace(end, index=header.index - 1, crc=header.prev_crc, offset=offset, position=position)
     else:
         after = end
-        if not end.position:  # no frame may follow in this file
+        if not end.position:  # End the segment here, so that no further entry is appended to this file.
             size = max(await disk.file_size(file.path), start)
             await disk.write([Write(file, size, (bytes(FRAME_HEADER_BYTES),))])
             after = replace(end, position=size + FRAME_HEADER_BYTES)
@@ -229,7 +238,7 @@ async def _skip_part(
         segment.base_index, start, segment.last_index + 1, after.index, segment.end_offset, after.offset
     )
     segment.missing += (part,)
-    if not segment.terms:  # nobody knows when the first of them began
+    if not segment.terms:  # The terms of the lost entries are unknown, so use the next known term.
         segment.last_term = end.term if following is None else following[1].term
         segment.terms.append((segment.last_index + 1, segment.last_term))
     segment.last_index, segment.last_crc = after.index, after.crc

@@ -1,15 +1,15 @@
-"""Damage in segments and snapshots that peers can repair, described so that they can.
+"""Describes damage in segments and snapshots precisely enough for peers to repair it.
 
-Each frame contains the crc of the one before. So any peer may supply missing frames, and the crcs prove that
-they are right: the frames must follow the last valid entry, and lead to an entry whose crc is known. Such an
-entry is an *anchor*::
+Each frame (encoded entry) contains the CRC of the previous one. Any peer may therefore supply missing frames,
+and the CRCs prove them correct: the frames must follow the last valid entry, and lead to an entry whose CRC
+is already known. Such an entry is called an *anchor*::
 
     our file   | 7 | 8 | 9 | ### these bytes are invalid ### | 14 | 15 | …
-                         ^ the next frame must follow          ^ 14 contains the crc of 13:
-                           this crc                              an anchor
+                         ^ the next frame must follow          ^ 14 contains the crc of 13,
+                           this crc                              so 13 is an anchor
 
-Damage of the journal, the manifest or the identity cannot be repaired like this, because terms and votes may
-be lost with it.
+Damage to the journal (WAL), the manifest or the identity cannot be repaired in this way, because terms and
+votes may have been lost with it.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.segments.segment import Segment, replica_folder
 
 Anchor: TypeAlias = tuple[int, int]
-"""(index of an entry, its crc)."""
+"""(index, CRC) of an entry whose checksum is known, so that it can validate repaired entries before it."""
 
 
 class BrokenLog(DamagedData):
-    """A replica's chain of frames is broken within what had been synced.
+    """The checksum chain of a replica's log is broken within data that had been synced.
 
     Attributes:
-        segment: describes the segment up to its last valid frame; the next frame belongs at its
+        segment: Describes the segment up to its last valid entry. The next entry belongs at its
             ``end_position``.
-        anchors: later entries whose crcs are known.
+        anchors: The later entries whose CRCs are known.
     """
 
     segment: Segment
@@ -39,7 +39,7 @@ class BrokenLog(DamagedData):
 
     @classmethod
     def at(cls, segment: Segment, what: str, anchors: Collection[Anchor] = ()) -> BrokenLog:
-        """The chain is broken where ``segment`` ends."""
+        """Create the error for a log that is broken at the current end of ``segment``."""
         spec = segment.spec
         error = cls(
             f"{segment.path}: {what} at byte {segment.end_position}: entry {segment.last_index + 1} of "
@@ -53,23 +53,23 @@ class BrokenLog(DamagedData):
         return error
 
     def with_anchors(self, anchors: Collection[Anchor]) -> BrokenLog:
-        """Add anchors that the caller knows; returns this error."""
+        """Add entries whose CRCs the caller knows, and return this error."""
         self.anchors |= frozenset(anchors)
         return self
 
 
 class BrokenSnapshot(DamagedData):
-    """A log begins after a snapshot, and none of the snapshots at which it could begin is valid.
+    """A log starts after a snapshot, but none of the snapshots that it could use is valid.
 
     Attributes:
-        indexes: a snapshot at any of these would do.
+        indexes: A snapshot at any of these indexes would repair the log.
     """
 
     indexes: tuple[int, ...]
 
     @classmethod
     def at(cls, spec: ReplicaSpec, indexes: Collection[int]) -> BrokenSnapshot:
-        """One of the snapshots at ``indexes`` is needed."""
+        """Create the error for a replica that needs one of the snapshots at ``indexes``."""
         error = cls(
             f"replica {spec.replica_id} of {spec.topic}-{spec.partition}: its log begins after a snapshot, "
             "and all its snapshots are corrupt or missing",

@@ -1,10 +1,11 @@
-"""The sparse index of a segment (by position, log index, record offset and time), and its file.
+"""The sparse index of a segment, and its file. The index maps between file position, log index, record offset
+and time.
 
-An item of the index stands for a *granule*: the frames from its position up to that of the next item. A
-lookup finds the granule by bisection and then scans its few frames.
+Each index item covers a *granule*: the frames (encoded entries) from its position up to the next item's. A
+lookup finds the granule by bisection, and then scans its few frames.
 
-The file has two checked parts (:mod:`raftlog.storage.checked_file`): a summary, which recovery reads for
-every segment, and the index itself, which is read when a lookup first needs it.
+The file has two checksummed sections (:mod:`raftlog.storage.checked_file`). The first is a summary, which
+recovery reads for every segment. The second is the index itself, which is read when a lookup first needs it.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ _ARRAYS_MAGIC: Final = b"RLOGIDXA"
 _VERSION: Final = 1
 _HEAD_READ_BYTES: Final = 4096
 NO_TIMESTAMP: Final = -(1 << 63)
-"""Lower than every timestamp."""
+"""A sentinel that is lower than every real timestamp."""
 
 
 class SegmentSummary(msgspec.Struct, frozen=True, array_like=True):
-    """Summary of a segment's frames up to ``last_index``."""
+    """A summary of a segment's entries up to ``last_index``, stored in its index file."""
 
     replica_id: int
     base_index: int
@@ -41,26 +42,29 @@ class SegmentSummary(msgspec.Struct, frozen=True, array_like=True):
     last_crc: int
     last_leader_time_ms: int
     end_position: int
-    """Where the next frame begins in the file."""
+    """The file position at which the next entry starts."""
     end_offset: int
-    """Record offset after the last batch."""
+    """The record offset after the last batch."""
     max_timestamp: int
     terms: tuple[tuple[int, int], ...]
-    """(first index, term) for each run of entries of one term."""
+    """(first index, term) of each run of entries with the same term."""
     confs: tuple[tuple[int, ConfState], ...]
-    """(index of the entry, configuration)."""
+    """(log index, configuration) of each configuration entry in the segment."""
     markers: int = 0
-    """Number of batches that are transaction markers. They take offsets but are not records. The first
-    release did not count them."""
+    """The number of batches that are transaction markers, which use offsets but are not records. The first
+    release did not count them.
+    """
     is_ended: bool = False
-    """Whether the segment ends below ``segment_bytes``, with a frame of kind SEGMENT_END."""
+    """True if a SEGMENT_END entry ended the segment before it reached ``segment_bytes``."""
     first_batch_ms: int = 0
     last_batch_ms: int = 0
-    """Leader times of the first and the last batch. The first release did not write them."""
+    """The leader times of the first and last batch. The first release did not write them."""
 
 
 class SparseIndex:
-    """Five parallel arrays, one item per granule."""
+    """A segment's sparse index: five parallel arrays, with one item per granule (block of consecutive
+    entries).
+    """
 
     __slots__ = ("indexes", "max_before", "offsets", "positions", "prev_crcs")
 
@@ -68,14 +72,16 @@ class SparseIndex:
         self.positions = array("Q")
         self.indexes = array("Q")
         self.offsets = array("Q")
-        """Record offset of the first batch at or after the granule's first frame."""
+        """For each indexed block, the record offset of the first batch at or after the block's start."""
         self.max_before = array("q")
-        """Greatest timestamp in the segment before the granule."""
+        """For each indexed block, the greatest timestamp in the segment before that block."""
         self.prev_crcs = array("Q")
-        """crc of the frame before the granule, which proves that its first frame belongs there."""
+        """For each indexed block, the CRC of the entry before it, which proves that the block's first entry
+        belongs there.
+        """
 
     def add(self, position: int, index: int, offset: int, max_before: int, prev_crc: int) -> None:
-        """Add a granule."""
+        """Add an index item for a new granule (block of entries)."""
         self.positions.append(position)
         self.indexes.append(index)
         self.offsets.append(offset)
@@ -84,32 +90,38 @@ class SparseIndex:
 
     @property
     def first(self) -> tuple[int, int]:
-        """(index, prev_crc) of the first frame; (0, 0) without any."""
+        """(index, prev_crc) of the segment's first entry, or (0, 0) if the index is empty."""
         return (self.indexes[0], self.prev_crcs[0]) if self.indexes else (0, 0)
 
     def slot_of_index(self, index: int) -> int:
-        """The granule that contains the entry, or the last one before it."""
+        """Return the number of the last granule (indexed block) that starts at or before log index
+        ``index``.
+        """
         return max(0, bisect_right(self.indexes, index) - 1)
 
     def slot_of_offset(self, offset: int) -> int:
-        """The granule that contains the batch with this record offset."""
+        """Return the number of the granule (indexed block) that contains the record at ``offset``."""
         return max(0, bisect_right(self.offsets, offset) - 1)
 
     def slot_of_time(self, timestamp_ms: int) -> int:
-        """The granule in which timestamps first reach ``timestamp_ms``."""
+        """Return the number of the granule (indexed block) in which timestamps first reach
+        ``timestamp_ms``.
+        """
         return max(0, bisect_left(self.max_before, timestamp_ms) - 1)
 
     def slot_after(self, slot: int, position: int) -> int:
-        """The first granule after ``slot`` that begins at or above ``position``; may be one past the last."""
+        """Return the number of the first granule (indexed block) after ``slot`` that starts at or above
+        ``position``. The result may be one past the last.
+        """
         return bisect_left(self.positions, position, slot + 1)
 
     def encode(self) -> bytes:
-        """All arrays, big endian, one after another."""
+        """Encode all arrays in big-endian order, one after another."""
         return b"".join(map(to_big_endian, self._arrays()))
 
     @classmethod
     def decode(cls, data: bytes) -> SparseIndex:
-        """The inverse of :meth:`encode`."""
+        """Decode an index that was written by :meth:`encode`."""
         index = cls()
         size = len(data) // 5
         for part, into in enumerate(index._arrays()):
@@ -121,7 +133,7 @@ class SparseIndex:
 
 
 def to_big_endian(values: array[int]) -> bytes:
-    """Encode an array of numbers."""
+    """Encode an array of integers in big-endian order."""
     if sys.byteorder == "little":
         values = values[:]
         values.byteswap()
@@ -129,7 +141,7 @@ def to_big_endian(values: array[int]) -> bytes:
 
 
 def from_big_endian(into: array[int], data: Buffer) -> None:
-    """Fill an empty array with encoded numbers."""
+    """Fill an empty array from big-endian bytes."""
     into.frombytes(data)
     if sys.byteorder == "little":
         into.byteswap()
@@ -142,11 +154,11 @@ async def write_index(disk: Disk, path: str, summary: SegmentSummary, index: Spa
 
 
 async def read_summary(disk: Disk, path: str) -> SegmentSummary:
-    """Read the first part of an index file.
+    """Read the summary section of an index file.
 
     Raises:
-        FileNotFoundError: there is no such file.
-        DamagedData: it is corrupt.
+        FileNotFoundError: The file does not exist.
+        DamagedData: The file is corrupt.
     """
     file = await disk.open(path)
     try:
@@ -160,7 +172,9 @@ async def read_summary(disk: Disk, path: str) -> SegmentSummary:
 
 
 async def read_index(disk: Disk, path: str) -> tuple[SegmentSummary, SparseIndex]:
-    """Read both parts of an index file. Raises as :func:`read_summary`."""
+    """Read the summary and the sparse index from an index file. Raises the same errors as
+    :func:`read_summary`.
+    """
     data = await disk.read_file(path)
     size = checked_bytes(_SUMMARY_MAGIC, data, path)
     summary = decode_checked_as(SegmentSummary, _SUMMARY_MAGIC, _VERSION, data[:size], path)

@@ -1,4 +1,4 @@
-"""Records that are damaged or lost and that no replica has any more."""
+"""Describes damaged or lost records that no replica has any more."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import msgspec
 
 
 class MissingRecords(msgspec.Struct, frozen=True, array_like=True):
-    """A part of a segment without valid frames. The log continues behind it."""
+    """A range of a segment whose entries are permanently lost. The log continues after it."""
 
     base_index: int
-    """Of the segment."""
+    """The base index of the segment that contains the lost range."""
     position: int
-    """Where the part begins in the segment's file."""
+    """The position in the segment file at which the lost range starts."""
     first_index: int
     last_index: int
     start_offset: int
-    """Offset of its first record."""
+    """The offset of the first lost record."""
     end_offset: int
-    """The one after its last record. Equal to ``start_offset`` if it has no records."""
+    """The offset after the last lost record. It equals ``start_offset`` if the range contained no records."""

@@ -1,8 +1,8 @@
-"""Reads frames from segment files through the sparse index.
+"""Reads frames (encoded log entries) from segment files, using the sparse index.
 
-Each frame is checked whenever it is read: its crc, and that it follows the frame before. So data that the
-disk has damaged or written to the wrong place is never returned. A read ends before an invalid frame, and
-fails if that is the first frame wanted.
+Every read verifies each frame's CRC, and that the frame follows the previous one. Data that the disk has
+corrupted or written to the wrong place is therefore never returned. A read stops before an invalid frame, and
+fails if that is the first frame requested.
 """
 
 from __future__ import annotations
@@ -25,18 +25,19 @@ from raftlog.storage.segments.scan import scan_frames
 from raftlog.storage.segments.segment import Segment, batch_base_offset, batch_fields
 
 _HEADER: Final = struct.Struct(">IIIB9xQ8x")
-"""Of a frame: length, crc, crc of the frame before, kind, index."""
+"""The frame header fields that the reader needs: length, CRC, the previous frame's CRC, kind and index."""
 ensure(_HEADER.size == FRAME_HEADER_BYTES)
 _Frame: TypeAlias = tuple[int, int, int, int]
-"""Position in the bytes read, end, kind, index."""
+"""(start, end, kind, log index) of an encoded entry. ``start`` and ``end`` are positions in the bytes that
+were read.
+"""
 
 
 class SegmentReader:
-    """Reads the segments of all logs of a broker, and limits how many indexes are in memory and how many
-    files are open.
+    """Reads the segments of all logs of a broker, and limits the number of cached indexes and open files.
 
     Args:
-        on_damage: called with each segment in which damage is found.
+        on_damage: Called with each segment in which damage is found.
     """
 
     def __init__(
@@ -56,7 +57,9 @@ class SegmentReader:
     def try_read(
         self, segment: Segment, offset: int, limit_index: int, bytes_max: int
     ) -> list[memoryview] | None:
-        """Frames of the segment from the batch that contains ``offset`` on; None if reading would block."""
+        """Return the segment's encoded entries, starting with the batch that contains ``offset``, or None if
+        reading would block.
+        """
         index, file = segment.index, segment.file
         if index is None or file is None:
             return None
@@ -69,7 +72,7 @@ class SegmentReader:
         return _select_frames(data, frames, offset, limit_index, damage)
 
     async def read(self, segment: Segment, offset: int, limit_index: int, bytes_max: int) -> list[memoryview]:
-        """As :meth:`try_read`, but wait for the device."""
+        """Read like :meth:`try_read`, but wait for the disk if necessary."""
         index = await self.load_index(segment)
         data, frames, damage = await self._frames(segment, index, index.slot_of_offset(offset), bytes_max)
         return _select_frames(data, frames, offset, limit_index, damage)
@@ -77,8 +80,9 @@ class SegmentReader:
     async def _frames(
         self, segment: Segment, index: SparseIndex, slot: int, bytes_max: int
     ) -> tuple[Buffer, list[_Frame], DamagedData | None]:
-        """Bytes read from granule ``slot`` on, the valid frames in them, and the damage after these, if
-        any."""
+        """Read from the indexed block ``slot`` on. Return the bytes, the valid entries in them, and any
+        damage that follows those.
+        """
         start, size = _range(segment, index, slot, bytes_max)
         data = await self._read(segment, start, size)
         return data, *self._checked(segment, index, slot, start, size, data)
@@ -86,8 +90,9 @@ class SegmentReader:
     def _checked(
         self, segment: Segment, sparse: SparseIndex, slot: int, start: int, size: int, data: Buffer
     ) -> tuple[list[_Frame], DamagedData | None]:
-        """The valid frames in ``data``, which was read from the beginning of granule ``slot``; and the damage
-        after them, if any."""
+        """Verify ``data``, which was read from the start of the indexed block ``slot``. Return the valid
+        entries, and any damage that follows them.
+        """
         view = memoryview(data)
         frames: list[_Frame] = []
         index, before = sparse.indexes[slot], sparse.prev_crcs[slot]
@@ -112,7 +117,9 @@ class SegmentReader:
     # -- by log index and time -------------------------------------------------------------------------------
 
     async def entries(self, segment: Segment, lo: int, hi: int, bytes_max: int) -> list[Entry]:
-        """Entries [lo, hi) as far as this segment has them; at least one."""
+        """Return the entries [lo, hi) that are in this segment, limited to ``bytes_max`` bytes but including
+        at least one.
+        """
         index = await self.load_index(segment)
         slot = index.slot_of_index(lo)
         data, frames, damage = await self._frames(segment, index, slot, bytes_max)
@@ -129,8 +136,9 @@ class SegmentReader:
         return found
 
     async def find_time(self, segment: Segment, timestamp_ms: int, limit_index: int) -> int | None:
-        """Base offset of the segment's first batch that reaches ``timestamp_ms``; None if it is above
-        ``limit_index``."""
+        """Return the base offset of the segment's first batch with a timestamp of at least ``timestamp_ms``,
+        or None if that batch is above ``limit_index``.
+        """
         index = await self.load_index(segment)
         slot = index.slot_of_time(timestamp_ms)
         data, frames, damage = await self._frames(segment, index, slot, 1)
@@ -142,14 +150,15 @@ class SegmentReader:
         if damage is not None:
             for part in segment.missing:
                 if part.position == damage.position:
-                    return part.end_offset  # nobody knows the timestamps in it
+                    # The timestamps of the lost records are unknown, so continue after them.
+                    return part.end_offset
             raise damage
         return None
 
     # -- files and indexes -----------------------------------------------------------------------------------
 
     async def load_index(self, segment: Segment) -> SparseIndex:
-        """The segment's index, read from its file if necessary."""
+        """Return the segment's index, loading it from its file if necessary."""
         index = segment.index
         if index is None:
             try:
@@ -157,14 +166,15 @@ class SegmentReader:
             except (FileNotFoundError, DamagedData):
                 index = None
             if index is None or index.first != (segment.base_index, segment.prev_crc):
-                index = await self._index_from_frames(segment)  # missing, damaged, or of another segment
+                # The index file is missing, is damaged, or belongs to another segment.
+                index = await self._index_from_frames(segment)
             segment.index = index
         if segment.sealed:
             self._cache_index(segment)
         return index
 
     async def _index_from_frames(self, segment: Segment) -> SparseIndex:
-        """Rebuild an index whose file is missing or damaged: the frames hold the same information."""
+        """Rebuild a missing or damaged index by scanning the segment, which holds the same information."""
         fresh = segment.unread()
         try:
             await scan_frames(await self.open(segment), fresh, segment.last_index)
@@ -177,14 +187,14 @@ class SegmentReader:
         return fresh.index
 
     async def open(self, segment: Segment) -> DiskFile:
-        """The segment's file."""
+        """Return the segment's file, opening it if necessary."""
         file = segment.file
         if file is None:
             try:
                 file = await self._disk.open(segment.path)
             except FileNotFoundError as error:
                 raise self._damaged(segment, 0, "the file is missing") from error
-            if segment.file is not None:  # another read was faster
+            if segment.file is not None:  # A concurrent read opened the file first.
                 file.close()
                 file = segment.file
             segment.file = file
@@ -193,7 +203,7 @@ class SegmentReader:
         return file
 
     def cache_sealed(self, segment: Segment) -> None:
-        """The segment is complete: from now on the cache limits apply to its index and open file."""
+        """Make a newly sealed segment's index and open file subject to the cache limits."""
         self._cache_index(segment)
         self._cache_file(segment)
 
@@ -235,8 +245,9 @@ class SegmentReader:
 def _select_frames(
     data: Buffer, frames: list[_Frame], offset: int, limit_index: int, damage: DamagedData | None
 ) -> list[memoryview]:
-    """The frames from the batch that contains ``offset`` up to ``limit_index`` or to the damage, which is
-    raised if it comes first."""
+    """Return the encoded entries from the batch that contains ``offset`` up to ``limit_index`` or the damage.
+    Raise ``damage`` if it comes before that batch.
+    """
     begin, end = -1, 0
     for at, after, kind, found in frames:
         if found > limit_index:
@@ -263,7 +274,9 @@ def _close(segment: Segment) -> None:
 
 
 def _range(segment: Segment, index: SparseIndex, slot: int, bytes_max: int) -> tuple[int, int]:
-    """(position, size) of whole granules from ``slot`` on, with at least ``bytes_max`` bytes."""
+    """Return (position, size) of whole indexed blocks from ``slot`` on, covering at least ``bytes_max`` bytes
+    or the rest of the segment.
+    """
     start = index.positions[slot]
     after = index.slot_after(slot, start + bytes_max)
     end = index.positions[after] if after < len(index.positions) else segment.end_position

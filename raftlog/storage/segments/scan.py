@@ -1,4 +1,4 @@
-"""Scans the frames in a segment's file, to rebuild what is known of the segment."""
+"""Scans the entries in a segment file to rebuild the segment's in-memory state."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ _SCAN_BYTES = 4 << 20
 async def scan_frames(
     file: DiskFile, segment: Segment, upto_index: int, *, read_bytes: int = _SCAN_BYTES
 ) -> None:
-    """Read the frames that ``segment`` does not cover yet, up to ``upto_index`` or the end of segment or
-    file, and add them to ``segment``.
+    """Read the entries that ``segment`` does not cover yet, and add them to it. Stop at ``upto_index``, or at
+    the end of the segment or the file.
 
     Args:
-        read_bytes: how much to read at a time.
+        read_bytes: The number of bytes to read at a time.
 
     Raises:
-        BrokenLog: a frame is invalid.
+        BrokenLog: An entry is invalid.
     """
     position = segment.end_position
     pending = b""
@@ -39,7 +39,9 @@ async def scan_frames(
 
 
 def _take_frames(segment: Segment, data: bytes, position: int, upto_index: int, *, final: bool) -> int:
-    """Add the frames that are completely in ``data``; returns their bytes."""
+    """Add the entries that are completely contained in ``data`` to the segment, and return their total
+    size.
+    """
     at = 0
     while segment.last_index < upto_index and position + at < segment.limit:
         left = len(data) - at

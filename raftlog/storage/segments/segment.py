@@ -1,13 +1,13 @@
-"""One segment file of a replica: its name, its header, and what is known of its frames.
+"""One segment file of a replica: its name, its header, and the in-memory summary of its contents.
 
-The file has a header and then frames, one after another, from index ``base_index`` on. A segment ends with
-the frame that reaches the replica's ``segment_bytes``, or with a frame of kind SEGMENT_END. That depends on
-the frames alone and is known when the frame is appended, so the segments of all replicas of a partition hold
-the same frames, byte for byte.
+The file consists of a header followed by frames (encoded log entries), starting at index ``base_index``. A
+segment ends with the frame that reaches the replica's ``segment_bytes``, or with a frame of kind SEGMENT_END.
+The boundary depends only on the frames and is known when a frame is appended, so the segments of all replicas
+of a partition hold the same frames, byte for byte.
 
-A frame's position is fixed when it is appended. Its bytes are written later, once it is committed
-(:mod:`raftlog.storage.flusher`). Only large frames are written at once. So ``append_position``, in memory, is
-ahead of ``end_position``, which is on disk and synced.
+A frame's position is fixed when it is appended, but its bytes are written later, once it is committed
+(:mod:`raftlog.storage.flusher`). Only large frames are written immediately. ``append_position``, which counts
+the frames in memory, is therefore ahead of ``end_position``, which counts those that are on disk and synced.
 """
 
 from __future__ import annotations
@@ -38,40 +38,42 @@ SEGMENT_HEADER_BYTES: Final = _HEADER.size + _U32.size
 REPLICAS_FOLDER: Final = "replicas"
 
 _BATCH = struct.Struct(">q15xi8xq")
+"""The RecordBatch v2 fields that storage needs: base offset, last offset delta and greatest timestamp."""
 _ATTRIBUTES_AT: Final = FRAME_HEADER_BYTES + ATTRIBUTES_AT + 1
-"""The low byte of the attributes."""
-"""Fields of a RecordBatch v2: base offset, last offset delta, greatest timestamp."""
+"""The position of the low byte of the batch's attributes within an encoded entry."""
 
 
 def batch_fields(frame: Buffer, position: int = 0) -> tuple[int, int]:
-    """(record offset after the batch, its greatest timestamp) of the BATCH frame at ``position``."""
+    """Return (record offset after the batch, greatest timestamp) of the BATCH entry at ``position``."""
     base, delta, timestamp = _BATCH.unpack_from(frame, position + FRAME_HEADER_BYTES)
     return base + delta + 1, timestamp
 
 
 def is_marker(frame: Buffer, position: int = 0) -> bool:
-    """Whether the BATCH frame at ``position`` is a transaction marker."""
+    """Return whether the BATCH entry at ``position`` is a transaction marker."""
     return bool(frame[position + _ATTRIBUTES_AT] & CONTROL)
 
 
 def batch_base_offset(frame: Buffer, position: int = 0) -> int:
-    """Record offset of the first record in the BATCH frame at ``position``."""
+    """Return the offset of the first record in the BATCH entry at ``position``."""
     base: int = _BATCH.unpack_from(frame, position + FRAME_HEADER_BYTES)[0]
     return base
 
 
 def replica_folder(replica_id: int) -> str:
-    """Folder with a replica's segments, indexes and snapshots."""
+    """Return the folder that holds a replica's segments, indexes and snapshots."""
     return f"{REPLICAS_FOLDER}/{replica_id}"
 
 
 def segment_path(replica_id: int, base_index: int, base_offset: int) -> str:
-    """Path of a segment file."""
+    """Return the path of a segment file."""
     return f"{replica_folder(replica_id)}/{base_index:016x}-{base_offset:016x}.seg"
 
 
 def parse_segment_name(name: str) -> tuple[int, int] | None:
-    """(base index, base offset) from the name of a segment file; None for another name."""
+    """Return (base index, base offset) from the name of a segment file, or None if the name is not a
+    segment's.
+    """
     stem, _, suffix = name.partition(".")
     index, _, offset = stem.partition("-")
     if suffix != "seg" or len(index) != 16 or len(offset) != 16:
@@ -84,7 +86,7 @@ def parse_segment_name(name: str) -> tuple[int, int] | None:
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """Header of a segment file."""
+    """The header of a segment file."""
 
     replica_id: int
     topic_id: bytes
@@ -92,7 +94,7 @@ class SegmentHeader:
     base_offset: int
     prev_term: int
     prev_crc: int
-    """Term and crc of the entry before ``base_index``."""
+    """The term and CRC of the entry before ``base_index``."""
 
     def encode(self) -> bytes:
         head = _HEADER.pack(
@@ -123,7 +125,7 @@ def decode_segment_header(data: Buffer, path: str) -> SegmentHeader:
 
 
 class FrameLocation(NamedTuple):
-    """Location of a large frame: its segment, and its position in the segment's file."""
+    """The location of a large entry: its segment, and its position in that segment's file."""
 
     base_index: int
     base_offset: int
@@ -131,8 +133,9 @@ class FrameLocation(NamedTuple):
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
-    """Body of a CHECKPOINT record: the last entry that the segments hold durably, and where the log
-    begins."""
+    """The body of a CHECKPOINT journal record: the last entry that is durable in the segments, and where the
+    log starts.
+    """
 
     hard_state: HardState
     index: int
@@ -144,7 +147,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 
 class Segment:
-    """State of one segment of a running log."""
+    """The in-memory state of one segment of a log."""
 
     __slots__ = (
         "append_position",
@@ -191,14 +194,14 @@ class Segment:
         self.prev_crc = prev_crc
         self.index_interval = interval
         self.append_position = SEGMENT_HEADER_BYTES
-        """Where the next frame goes."""
+        """The file position that the next appended entry gets."""
         self.limit = spec.segment_bytes
-        """The segment gets no frame at or after this position."""
+        """No entry may start at or after this file position."""
         self.file: DiskFile | None = None
         self.header_written = False
         self.sealed = False
-        """Complete and synced, and its index file is written."""
-        # The fields below cover the frames that are in the file and synced.
+        """True once the segment is full and synced, and its index file has been written."""
+        # The fields below describe only the entries that have been written to the file and synced.
         self.index: SparseIndex | None = SparseIndex()
         self.index_saved_position = SEGMENT_HEADER_BYTES
         self.last_index = base_index - 1
@@ -206,7 +209,7 @@ class Segment:
         self.last_crc = prev_crc
         self.last_leader_time_ms = 0
         self.first_batch_ms = self.last_batch_ms = 0
-        """Leader times of the first and the last batch; 0 if there is none."""
+        """The leader times of the first and last batch, or 0 if the segment has no batch."""
         self.end_position = SEGMENT_HEADER_BYTES
         self.end_offset = base_offset
         self.max_timestamp = NO_TIMESTAMP
@@ -214,10 +217,10 @@ class Segment:
         self.terms: list[tuple[int, int]] = []
         self.confs: list[tuple[int, ConfState]] = []
         self.missing: tuple[MissingRecords, ...] = ()
-        """Parts of it that nobody has any more, in order. Its index has a granule for each."""
+        """The segment's permanently lost ranges, in order. The sparse index has an item for each of them."""
 
     def unread(self) -> Segment:
-        """The same segment, before any of its frames is read."""
+        """Return a fresh Segment object for the same file, in the state before any entry has been read."""
         return Segment(
             self.spec, self.base_index, self.base_offset, self.prev_term, self.prev_crc, self.index_interval
         )
@@ -239,22 +242,24 @@ class Segment:
 
     @property
     def is_full(self) -> bool:
-        """Whether the segment gets no more frames."""
+        """True if no more entries can be appended to this segment."""
         return self.append_position >= self.limit
 
     async def open(self, disk: Disk) -> DiskFile:
-        """The segment's file, which is made if it is missing, and stays open."""
+        """Return the segment's file, creating it if it is missing. The file stays open."""
         file = self.file
         if file is None:
             file = await disk.open(self.path, create=True)
-            if self.file is not None:  # another caller was faster
+            if self.file is not None:  # A concurrent caller opened the file first.
                 file.close()
                 file = self.file
             self.file = file
         return file
 
     def advance(self, header: FrameHeader, frame: Buffer, at: int = 0) -> None:
-        """Add the next frame of the file. ``frame`` contains its bytes from ``at`` on."""
+        """Update the segment's state with the next entry in its file. The entry's bytes start at position
+        ``at`` in ``frame``.
+        """
         ensure(header.index == self.last_index + 1, header, self.last_index)
         ensure(header.prev_crc == self.last_crc, header, self.last_crc)
         position = self.end_position
@@ -283,7 +288,7 @@ class Segment:
         self.end_position = position + header.length
 
     def summary(self) -> SegmentSummary:
-        """The summary for the index file."""
+        """Return the summary that is stored in the segment's index file."""
         return SegmentSummary(
             self.spec.replica_id,
             self.base_index,
@@ -304,7 +309,9 @@ class Segment:
         )
 
     def restore(self, summary: SegmentSummary, index: SparseIndex | None) -> None:
-        """Set the state from an index file. ``index``: None if it was not loaded."""
+        """Restore the segment's state from its index file. ``index`` is None if only the summary was
+        loaded.
+        """
         self.last_index = summary.last_index
         self.last_term = summary.last_term
         self.last_crc = summary.last_crc
@@ -316,7 +323,8 @@ class Segment:
         self.max_timestamp = summary.max_timestamp
         self.markers = summary.markers
         self.first_batch_ms, self.last_batch_ms = summary.first_batch_ms, summary.last_batch_ms
-        if not self.last_batch_ms and self.end_offset > self.base_offset:  # an earlier release wrote this
+        # An earlier release wrote this summary, without the batch times.
+        if not self.last_batch_ms and self.end_offset > self.base_offset:
             self.first_batch_ms = self.last_batch_ms = summary.last_leader_time_ms
         self.terms = list(summary.terms)
         self.confs = list(summary.confs)
@@ -324,10 +332,10 @@ class Segment:
 
 
 def decode_conf(payload: Buffer) -> ConfState:
-    """The configuration in a CONF frame."""
+    """Decode the Raft configuration in the payload of a CONF entry."""
     return msgspec.msgpack.decode(payload, type=ConfState)
 
 
 def conf_entries(entries: Iterable[Entry]) -> list[tuple[int, ConfState]]:
-    """(index, configuration) of the CONF entries among ``entries``."""
+    """Return (index, configuration) for each CONF entry in ``entries``."""
     return [(e.index, decode_conf(e.payload)) for e in entries if e.kind == FrameKind.CONF]

@@ -1,6 +1,9 @@
-"""Volumes: immutable files of log frames, which hold what is kept of a partition's older records.
+"""Volumes: immutable files that hold the retained part of a partition's older records.
 
-Imports what is below it in storage, ``segments`` included. Begin reading at ``volume_file`` (names and
-layout), then ``compaction`` (what goes, and how that is found), ``reader`` and ``transfer`` (copies between
-brokers).
+A volume consists of *frames* (encoded log entries). Its sparse index divides them into *granules*, runs of
+consecutive frames that each have a checksum.
+
+This package imports the lower storage layers, including ``segments``. Start reading at ``volume_file`` (names
+and layout), then ``compaction`` (which records are removed, and how they are found), ``reader`` and
+``transfer`` (copying between brokers).
 """

@@ -1,4 +1,4 @@
-"""Checks a volume's whole file."""
+"""Verifies a whole volume file."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ _READ_BYTES: Final = 4 << 20
 
 
 async def check_volume(disk: Disk, path: str) -> None:
-    """Compare the content of a volume's file with its name.
+    """Verify the content of a volume file against the SHA-256 in its name.
 
     Raises:
-        DamagedData: it differs; ``position`` is that of the first damage, if the file still tells.
-        FileNotFoundError: there is no such file.
+        DamagedData: The content does not match. ``position`` is that of the first damage, if it can be
+            determined.
+        FileNotFoundError: The file does not exist.
     """
     file = await disk.open(path)
     try:
@@ -34,7 +35,7 @@ async def check_volume(disk: Disk, path: str) -> None:
 
 
 async def _find_damage(file: DiskFile, size: int) -> None:
-    """Raise DamagedData for the first damage behind the header, if there is any."""
+    """Raise DamagedData for the first damage after the header, if there is any."""
     index = await read_index(file.read, file.path, size)
     for slot in range(len(index.positions)):
         position, length = index.extent(slot, 1)

@@ -1,19 +1,21 @@
-"""Compaction: makes new volumes of a partition's present ones and of the segments behind them.
+"""Compaction: builds new volume files from a partition's current volumes and the segments that follow them.
 
-It reads everything at least twice: first to find the newest record of each key (``newest_keys``), then to
-copy what stays. What goes:
+Compaction reads its input at least twice: first to find the newest record of each key (``newest_keys``), and
+then to copy the records that are kept. It removes:
 
-- records whose key has a newer record. Aborted records go too, and replace no others;
+- records whose key has a newer record;
+- aborted records, which do not supersede any others;
 - tombstones that have been in volumes for long enough;
-- transaction markers, because the partition's state knows how transactions ended;
-- finished tasks whose retention is over. If keys do not matter, what has no other records is not even read.
+- transaction markers, because the partition's state records how the transactions ended;
+- finished tasks whose retention has expired. If keys do not matter, an input that holds nothing else is not
+  even read.
 
-Records without a key stay. Batches from which nothing goes are copied as they are, and a large volume from
-which nothing goes is kept. The last batch of each volume stays, if need be without records, so that readers
-at every offset find their way on. Records that nobody has any more get a volume of their own without any, so
-that readers are still told of them.
+Records without a key are kept. A batch that loses no records is copied unchanged, and a large volume that
+loses no records is reused. The last batch of each volume is always kept, without records if necessary, so
+that a reader at any offset can advance. Permanently lost records get an empty placeholder volume, so that
+readers are still notified of the loss.
 
-:func:`compact` runs in the broker, and has the work done in another process (``Disk.run_apart``).
+:func:`compact` runs in the broker, and delegates the work to another process (``Disk.run_apart``).
 """
 
 from __future__ import annotations
@@ -42,19 +44,25 @@ from raftlog.storage.volumes.volume_file import UNFINISHED_SUFFIX, volume_path
 from raftlog.storage.volumes.writer import VolumeWriter
 
 _UNFINISHED: Final = "compaction-"
-"""How the names of unfinished files begin."""
+"""The name prefix of output files that are not finished yet."""
 COPIED_HERE_MAX: Final = 8192
-"""To copy so many batches takes the broker no more than to start a process for that."""
+"""Up to this many batches are copied inside the broker, because that costs no more than starting a
+process.
+"""
 _COPIED_HERE_BYTES_MAX: Final = 160 << 20
-"""More than a segment of the usual size."""
+"""The size limit for copying inside the broker process. It is above the default segment size."""
 _READ_AT_ONCE: Final = 64
-"""Batches: a few milliseconds in which the broker does nothing else."""
+"""The approximate number of batches to read at a time inside the broker. Processing them blocks the event
+loop for a few milliseconds.
+"""
 _HELD_BYTES_MAX: Final = 4 << 20
-"""A batch that waits to be written keeps in memory what was read with it, so it is copied after so much."""
+"""A batch that is waiting to be written pins the whole read buffer that it came from. After this many bytes
+have been read, pending batches are copied to release those buffers.
+"""
 
 
 class _Request(msgspec.Struct, frozen=True, array_like=True):
-    """The arguments of :func:`compact`."""
+    """The arguments of :func:`compact`, as sent to the compaction process."""
 
     config: StorageConfig
     spec: ReplicaSpec
@@ -65,12 +73,14 @@ class _Request(msgspec.Struct, frozen=True, array_like=True):
     log_start: int
     keeps_keys: bool = False
     read_bytes: int = READ_BYTES
-    """How much of a segment to read at a time."""
+    """The number of bytes to read from a segment at a time."""
     finished: PackedRuns = ()
 
 
 _Answer: TypeAlias = list[tuple[Volume, str]]
-"""Each volume, and the path of its file; "" for one of the present volumes."""
+"""The result of a compaction: each volume with the temporary path of its file. The path is "" for an existing
+volume that is reused.
+"""
 
 
 async def compact(
@@ -86,31 +96,33 @@ async def compact(
     keeps_keys: bool = False,
     finished: Runs | None = None,
 ) -> list[Volume]:
-    """Compact a partition, in a process of its own with the lowest priority, throttled.
+    """Compact a partition in a separate, throttled process with the lowest priority.
 
     Args:
-        volumes: the partition's present volumes; with ``keeps_keys`` some that follow one another. Those
-            for which :func:`is_read` holds are on this disk.
-        segments: the sealed segments behind them, up to the border. The border must not be above the last
-            stable offset. Entries that ``volumes`` cover already are skipped.
-        aborted: the aborted transactions that overlap the segments, as ``PartitionState.aborted_in`` returns
-            them.
-        tombstones_below: the end of a volume, or 0. Tombstones below are removed, because they have been in
-            volumes for ``delete_retention_ms``.
-        log_start: batches that end at or below this record offset are removed.
-        keeps_keys: keep all records of each key.
-        finished: offsets of records that are removed. They replace older records of their keys even so.
+        volumes: The partition's current volume files or, with ``keeps_keys``, a consecutive range of them.
+            Those for which :func:`is_read` returns True must be on this disk.
+        segments: The sealed segments that follow the volumes, which must not extend past the last stable
+            offset. Entries that ``volumes`` already cover are skipped.
+        aborted: The aborted transactions that overlap the segments, as returned by
+            ``PartitionState.aborted_in``.
+        tombstones_below: The end offset of a volume, or 0. Tombstones below it are removed, because they have
+            been in volumes for ``delete_retention_ms``.
+        log_start: Batches that end at or below this record offset are removed.
+        keeps_keys: If True, keep all records of each key, and not only the newest.
+        finished: The offsets of finished tasks to remove. They still supersede older records with the same
+            key.
 
     Returns:
-        The volumes that replace ``volumes``, synced and under their names. They end where ``segments`` end.
-        Some of ``volumes`` may be among them, because nothing in these changes. If the result is not used,
-        remove the files of the others.
+        The volumes that replace ``volumes``, synced and under their final names. They end where ``segments``
+        end, and may include unchanged members of ``volumes``. A caller that discards the result must remove
+        the files of the new ones.
 
     Raises:
-        DamagedData: an input is damaged; its ``path`` names the file.
-        StorageFull: there is not enough space without the reserve.
-        StorageFailed: the device has failed, or the process.
-        After an error, or when this is cancelled, the process has ended and its files are removed.
+        DamagedData: An input is damaged. The error's ``path`` names the file.
+        StorageFull: There is not enough space without using the reserve.
+        StorageFailed: The device or the compaction process has failed.
+
+    After an error or a cancellation, the process has ended and its files have been removed.
     """
     covered = volumes[-1].last_index if volumes else 0
     request = _Request(
@@ -134,7 +146,7 @@ async def compact(
                 path = volume_path(spec.replica_id, volume)
                 renamed.add(path)
                 await disk.rename(unfinished, path)
-    except BaseException:  # also when cancelled
+    except BaseException:  # Clean up on cancellation too.
         for path in sorted(renamed - present):
             await disk.remove(path)
         await _remove_unfinished(disk, spec.replica_id)
@@ -151,9 +163,12 @@ async def copy_to_memory(
     aborted: Sequence[tuple[int, int, int]],
     log_start: int,
 ) -> list[tuple[Volume, list[Buffer]]] | None:
-    """Make volumes of all records of segments, with the content of their files: bytes that follow one
-    another. None: that would take the broker too long, so :func:`compact` has to do it. Arguments and errors
-    are as there."""
+    """Copy all records of the segments into in-memory volume files, and return each volume with the buffers
+    that make up its content.
+
+    Return None if that would occupy the broker for too long, in which case the caller has to use
+    :func:`compact`. The arguments and errors are the same as for that function.
+    """
     count = sum(segment.last_index - segment.base_index + 1 for segment in segments)
     size = sum(segment.append_position for segment in segments)
     if count > COPIED_HERE_MAX or size > _COPIED_HERE_BYTES_MAX:
@@ -167,7 +182,9 @@ async def copy_to_memory(
 
 
 def is_read(part: Volume | SealedSegment, finished: Runs) -> bool:
-    """Whether :func:`compact` with ``keeps_keys`` has to read it."""
+    """Return whether :func:`compact` with ``keeps_keys`` has to read this input. It skips inputs that are
+    lost or hold only finished tasks.
+    """
     if isinstance(part, Volume) and part.is_lost:
         return False
     is_finished = part.base_offset < part.end_offset <= finished.end_of(part.base_offset)
@@ -186,24 +203,24 @@ async def _remove_unfinished(disk: Disk, replica_id: int) -> None:
 
 
 async def run_compaction(disk: Disk, request: bytes) -> bytes:
-    """The work of :func:`compact`, in its own process."""
+    """Do the work of :func:`compact`. This is the entry point in the compaction process."""
     compaction = _Compaction(disk, msgspec.msgpack.decode(request, type=_Request))
     return msgspec.msgpack.encode(await compaction.run())
 
 
 class _Throttle:
-    """Lets no more than ``bytes_per_s`` be written on average, or twice as much be read."""
+    """Limits I/O to an average of ``bytes_per_s``. Bytes that are read count half."""
 
     def __init__(self, bytes_per_s: int) -> None:
         self._bytes_per_s = bytes_per_s
         self._free_at = 0.0
 
     async def read(self, size: int) -> None:
-        """As :meth:`write`, for bytes that are read."""
+        """Account for ``size`` bytes that were read, at half the cost of a :meth:`write`."""
         await self.write(size / 2)
 
     async def write(self, size: float) -> None:
-        """Count ``size`` bytes, once those before have had their time."""
+        """Wait until the rate limit has caught up with earlier I/O, and then account for ``size`` bytes."""
         now = asyncio.get_running_loop().time()
         if self._free_at > now:
             await asyncio.sleep(self._free_at - now)
@@ -214,14 +231,14 @@ class _Batch(NamedTuple):
     frame: memoryview
     header: BatchHeader
     is_obsolete: bool
-    """It is a marker, was aborted, or is below the start of the log."""
+    """True if the batch is a transaction marker, was aborted, or is below the start of the log."""
 
 
 class _Compaction:
-    """One compaction. Its records have numbers, in the order of the log, as ``newest_keys`` says.
+    """One run of compaction. Records are numbered in log order, as ``newest_keys`` describes.
 
     Args:
-        part_bytes: how much to write at a time.
+        part_bytes: The number of bytes to write at a time.
     """
 
     def __init__(self, disk: Disk, request: _Request, part_bytes: int = PART_BYTES) -> None:
@@ -236,24 +253,28 @@ class _Compaction:
             self._aborted[producer_id].append((first, marker))
         self._finished = Runs.unpack(request.finished)
         self._thinned: set[Volume | SealedSegment] = set()
-        """The inputs that have finished records."""
+        """The inputs that contain finished tasks to remove."""
         self._last_ms = 0
-        """Leader time of the last batch that was read for copying, if tasks are removed."""
+        """The leader time of the last batch read in the copy pass. It is tracked only when finished tasks are
+        removed.
+        """
         self._kept = BitSet()
         self._tombstones = BitSet()
         self._answer: _Answer = []
         self._end_offset = self._inputs[0].base_offset if self._inputs else 0
-        """Where the next volume begins."""
+        """The record offset at which the next output volume starts."""
         self._writer: VolumeWriter | None = None
         self._path = ""
-        """Of the file that is written."""
+        """The path of the output file that is being written."""
         self._removed: _Batch | None = None
-        """The last batch that was read, if it was removed."""
+        """The most recently read batch if it was removed entirely, and None otherwise."""
         self._held_bytes = 0
-        """How much was read since all that is to be written was written or copied. It may be in memory."""
+        """The number of bytes read since pending output was last written or copied. That much input may still
+        be pinned in memory.
+        """
 
     async def run(self) -> _Answer:
-        """Compact; returns the new volumes."""
+        """Run the compaction, and return the resulting volumes."""
         first = BUCKETS if self._request.keeps_keys else 0
         while first < BUCKETS:
             newest = NewestKeys(first, self._config.compaction_keys_bytes)
@@ -271,7 +292,7 @@ class _Compaction:
         return self._answer
 
     async def _read(self, source: Volume | SealedSegment) -> AsyncIterator[list[_Batch]]:
-        """Yield all batches, some at a time."""
+        """Yield all batches of one input, a few at a time."""
         if self._finished and self._request.keeps_keys and not is_read(source, self._finished):
             yield [_end_of(source)]
             return
@@ -302,8 +323,10 @@ class _Compaction:
         )
 
     def _keys(self, batch: _Batch, number: int) -> list[tuple[bytes, int]]:
-        """(key, number) of the batch's records, of which the first one has ``number``."""
-        # Importing the codec takes long, and brokers need this module without it.
+        """Return (key, record number) for the batch's keyed records. ``number`` is the number of its first
+        record.
+        """
+        # Imported here because the codec is slow to import, and brokers load this module without needing it.
         from raftlog.record.codec import decode_keys
 
         header = batch.header
@@ -311,7 +334,8 @@ class _Compaction:
             return []
         try:
             records = decode_keys(batch.frame[FRAME_HEADER_BYTES:], header)
-        except CorruptBatch:  # it was written like this to all replicas, and readers seek past it
+        # The batch is malformed on all replicas. Keep it, since readers can seek past it.
+        except CorruptBatch:
             self._kept.add_range(number, header.record_count)
             return []
         is_due = header.next_offset <= self._request.tombstones_below
@@ -326,7 +350,7 @@ class _Compaction:
         return found
 
     def _find_finished(self, batch: _Batch) -> int:
-        """Bit n is set if the n-th record of the batch is finished."""
+        """Return a bit mask in which bit n is set if the batch's n-th record is a finished task."""
         header, finished = batch.header, self._finished
         if not finished.overlaps(header.base_offset, header.next_offset):
             return 0
@@ -335,7 +359,7 @@ class _Compaction:
         try:
             records = keys_of(batch.frame[FRAME_HEADER_BYTES:], header)
             bits = ["1" if offset in finished else "0" for offset, _ in records]
-        except CorruptBatch:  # it stays whole
+        except CorruptBatch:  # Keep a malformed batch unchanged.
             return 0
         return int("".join(reversed(bits)) or "0", 2)
 
@@ -373,7 +397,9 @@ class _Compaction:
         await self._finish_volume(end, is_last=True)
 
     def _stays(self, volume: Volume, number: int) -> bool:
-        """Whether nothing goes from the volume, and it is large enough to remain one."""
+        """Return whether an input volume can be reused unchanged, because it loses no records and is too
+        large to merge.
+        """
         if volume.is_lost:
             return volume.end_offset > self._request.log_start
         count = volume.record_count
@@ -383,7 +409,7 @@ class _Compaction:
         return self._kept.mask(number, count).bit_count() == count
 
     def _copy_batch(self, batch: _Batch, number: int) -> None:
-        """Copy what stays of a batch, whose first record has ``number``."""
+        """Copy the retained records of a batch. ``number`` is the number of its first record."""
         header, frame = batch.header, batch.frame
         count = header.record_count
         kept = self._kept.mask(number, count)
@@ -404,7 +430,7 @@ class _Compaction:
         self._removed = None
 
     async def _stand_for(self, lost: SealedSegment, time_ms: int) -> None:
-        """Make the volume that stands for lost records."""
+        """Write an empty placeholder volume for permanently lost records."""
         self._begin_volume()
         writer, self._writer = self._writer, None
         assert writer is not None
@@ -430,7 +456,7 @@ class _Compaction:
             )
 
     async def _write(self, writer: VolumeWriter, least: int = 1) -> None:
-        """Write what is in memory, until that is less than ``least`` bytes."""
+        """Write the buffered output until fewer than ``least`` bytes remain."""
         free, reserve = await self._disk.free_bytes(), self._config.reserve_bytes
         if free < reserve + writer.unwritten_bytes:
             spec = self._request.spec
@@ -441,11 +467,12 @@ class _Compaction:
             await writer.write()
 
     async def _finish_volume(self, end: tuple[int, int, int], *, is_last: bool) -> None:
-        """Complete the volume that is written, if there is one.
+        """Finish the volume file that is being written, if there is one.
 
         Args:
-            end: index, term and crc of the last log entry that it covers.
-            is_last: make it even if it covers no record offset, because the log has to begin behind ``end``.
+            end: The index, term and CRC of the last log entry that the volume covers.
+            is_last: If True, write the volume even if it covers no record offsets, because the log has to
+                start after ``end``.
         """
         writer, self._writer = self._writer, None
         if writer is None:
@@ -463,13 +490,15 @@ class _Compaction:
 
 
 def _end_of(source: Volume | SealedSegment) -> _Batch:
-    """A batch without records, in place of the last one of an input that is not read."""
+    """Return an empty batch that stands in for the last batch of an input that is not read."""
     batch = batch_without_records(source.end_offset - 1, source.end_offset, source.last_term)
     frame = encode_frame(0, BATCH, source.last_term, source.last_index, source.last_batch_ms, batch)
     return _Batch(memoryview(frame), BatchHeader.parse(batch), is_obsolete=True)
 
 
 def _replace_batch(frame: memoryview, batch: bytes) -> bytes:
-    """The frame with another batch, and all else of its header as before."""
+    """Return the encoded entry with its batch replaced. The header keeps all fields except the length and
+    CRC.
+    """
     header = FrameHeader(frame)
     return encode_frame(header.prev_crc, BATCH, header.term, header.index, header.leader_time_ms, batch)

@@ -1,7 +1,7 @@
-"""Reads all batches of segments and volumes in order, for a compaction. Everything is checked.
+"""Reads and verifies all batches of segments and volume files in order, as input for compaction.
 
-A segment of which some entries are lost for good (``storage/repair/missing_records``) has several parts:
-those with frames, and those without.
+A segment with permanently lost entries (``storage/repair/missing_records``) is split into several parts:
+those with valid entries, and those without.
 """
 
 from __future__ import annotations
@@ -32,8 +32,9 @@ READ_BYTES: Final = 1 << 20
 
 
 class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
-    """What a compaction has to know of a segment, or of a part of it. The first fields are those of
-    :class:`Segment`."""
+    """Describes a sealed segment, or a part of one, as input for compaction. The first fields match those of
+    :class:`Segment`.
+    """
 
     path: str
     base_index: int
@@ -45,19 +46,23 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
     last_crc: int
     start_position: int = SEGMENT_HEADER_BYTES
     lost_ms: int | None = None
-    """Leader time up to which its entries were written, which are lost; None: they are there."""
+    """If this part's entries are lost, an upper bound on their leader time. The value is None if the entries
+    exist.
+    """
     lost_end: int = 0
-    """Offset after the lost records."""
+    """The offset after the lost records."""
     end_offset: int = 0
     last_batch_ms: int = 0
-    """As the segment has them; 0: this is a part of one."""
+    """``end_offset`` and ``last_batch_ms`` are copied from the segment. Both are 0 if this describes only a
+    part of one.
+    """
 
     @classmethod
     async def parts_of(cls, disk: Disk, segment: Segment) -> list[SealedSegment]:
-        """Describe a segment that gets no more frames.
+        """Describe a sealed segment, split into several parts if it has lost ranges.
 
         Raises:
-            DamagedData: its index is needed, and damaged or gone.
+            DamagedData: The segment's index is needed, but is damaged or missing.
         """
         whole = cls.of(segment)
         if not segment.missing:
@@ -110,7 +115,7 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, segment: Segment) -> SealedSegment:
-        """Describe a segment that gets no more frames."""
+        """Describe a whole sealed segment."""
         ensure(segment.sealed, segment.path)
         return cls(
             segment.path,
@@ -129,10 +134,10 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
 async def read_segment(
     disk: Disk, segment: SealedSegment, after_index: int, read_bytes: int = READ_BYTES
 ) -> AsyncIterator[Sequence[memoryview]]:
-    """Yield the frames with batches above ``after_index``, some at a time.
+    """Yield the segment's encoded batch entries above ``after_index``, a few at a time.
 
     Raises:
-        DamagedData: the file is missing or damaged.
+        DamagedData: The file is missing or damaged.
     """
     try:
         file = await disk.open(segment.path)
@@ -149,7 +154,7 @@ async def read_segment(
                 if header.kind == BATCH and index > after_index:
                     frames.append(view[at : at + header.length])
                 at, index, crc = at + header.length, index + 1, header.crc
-            if not at:  # the next frame is longer than what was read, or not valid
+            if not at:  # The next entry is either longer than what was read, or invalid.
                 longer = frame_length(data) if len(data) >= FRAME_HEADER_BYTES else 0
                 if not len(data) < longer <= min(FRAME_BYTES_MAX, segment.end_position - position):
                     raise _damaged(segment, position, "the frame does not end")
@@ -162,8 +167,10 @@ async def read_segment(
 
 
 def _fitting_bytes(data: bytes, at: int, read_bytes: int) -> int:
-    """How much to read next: whole frames, if all are as long as the one that begins at ``at``, and the
-    header that says how long the following ones are. What is read of half a frame is read again."""
+    """Return the size of the next read: a whole number of entries, assuming that all are as long as the one
+    at ``at``, plus the header of the following one. This avoids partly read entries, which would have to be
+    read again.
+    """
     length = frame_length(data, at) if len(data) - at >= FRAME_HEADER_BYTES else 0
     if not FRAME_HEADER_BYTES <= length <= FRAME_BYTES_MAX:
         return read_bytes
@@ -173,7 +180,9 @@ def _fitting_bytes(data: bytes, at: int, read_bytes: int) -> int:
 def _checked(
     segment: SealedSegment, data: bytes, at: int, position: int, index: int, prev_crc: int
 ) -> FrameHeader:
-    """The header of the frame at ``at``, which must be the one at ``index`` behind ``prev_crc``."""
+    """Verify the encoded entry at ``at`` and return its header. The entry must have this ``index`` and
+    ``prev_crc``.
+    """
     try:
         header = parse_frame(data, at)
     except CorruptFrame as error:
@@ -189,10 +198,10 @@ def _damaged(segment: SealedSegment, position: int, what: str) -> DamagedData:
 
 
 async def read_volume(disk: Disk, replica_id: int, volume: Volume) -> AsyncIterator[Sequence[memoryview]]:
-    """Yield all frames of a volume, some at a time.
+    """Yield all encoded entries of a volume file, a few at a time.
 
     Raises:
-        DamagedData: the file is missing or damaged.
+        DamagedData: The file is missing or damaged.
     """
     opened = await open_volume(disk, replica_id, volume)
     try:

@@ -1,4 +1,4 @@
-"""Where the frames of a volume go that is being made, and how its file ends."""
+"""Computes the index and trailer of a volume file that is being built."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ _NONE: Final = -1
 
 
 class VolumeLayout:
-    """Args:
-        base_offset: where the volume begins.
-        granule_bytes: distance between items of the index.
+    """Tracks the positions and checksums of the entries that are added to a new volume file.
+
+    Args:
+        base_offset: The record offset at which the volume starts.
+        granule_bytes: The distance in bytes between index items.
 
     Attributes:
-        size: bytes of the header and of the frames so far.
-        end_offset: record offset after the last batch.
+        size: The size of the header and of the entries added so far.
+        end_offset: The record offset after the last batch.
     """
 
     def __init__(self, base_offset: int, granule_bytes: int) -> None:
@@ -35,7 +37,7 @@ class VolumeLayout:
         self._tombstone_count = 0
 
     def add(self, frame: Buffer, record_count: int, tombstone_count: int) -> None:
-        """Add the frame of a batch with so many records."""
+        """Add an encoded batch entry that holds the given numbers of records and tombstones."""
         index, position = self._index, self.size
         if not index.positions or position - index.positions[-1] >= self._granule_bytes:
             index.positions.append(position)
@@ -50,8 +52,9 @@ class VolumeLayout:
         self._tombstone_count += tombstone_count
 
     def finish(self, last_index: int, last_term: int, last_crc: int) -> tuple[bytes, Volume]:
-        """What follows the frames in the file, and the volume without its SHA-256. The arguments describe the
-        last log entry that the volume covers."""
+        """Return the encoded index and trailer, and the volume's description without its SHA-256. The
+        arguments describe the last log entry that the volume covers.
+        """
         arrays = self._index.encode()
         trailer = Trailer(
             self.size,

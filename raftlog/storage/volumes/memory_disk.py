@@ -1,4 +1,6 @@
-"""A disk for work whose result does not stay: files are read from a disk, and written to memory."""
+"""A Disk for work whose output is not stored locally: it reads files from a real disk, but writes them to
+memory.
+"""
 
 from __future__ import annotations
 
@@ -13,32 +15,32 @@ _ENOUGH_BYTES: Final = 1 << 62
 
 
 class MemoryFile:
-    """A file in memory, to which is appended."""
+    """An append-only file in memory."""
 
     def __init__(self, path: str) -> None:
         self.path: Final = path
         self.size = 0
         self.content: Final[list[Buffer]] = []
-        """Bytes that follow one another, as they were written."""
+        """The file's content, as the sequence of buffers that were written."""
 
     def append(self, write: Write) -> None:
-        """Carry out a write."""
+        """Apply a write, which must start at the end of the file."""
         ensure(write.position == self.size, "it only grows")
         self.content.extend(write.buffers)
         self.size += sum(map(len, write.buffers))
 
     def close(self) -> None:
-        """It stays until it is removed."""
+        """Do nothing. The content stays in memory until the file is removed."""
 
 
 class MemoryDisk:
-    """The part of ``Disk`` that such work needs.
+    """Implements the subset of ``Disk`` that compaction needs, and keeps all written files in memory.
 
     Args:
-        disk: to read from.
+        disk: The disk from which existing files are read.
 
     Attributes:
-        files: what was written, by path.
+        files: The files that were written, by path.
     """
 
     def __init__(self, disk: Disk) -> None:
@@ -46,7 +48,7 @@ class MemoryDisk:
         self._disk = disk
 
     async def open(self, path: str, *, create: bool = False) -> DiskFile | MemoryFile:
-        """Open a file to read it, or make one in memory."""
+        """Open a file on the underlying disk for reading, or create one in memory."""
         if not create:
             return await self._disk.open(path)
         file = self.files[path] = MemoryFile(path)
@@ -62,5 +64,5 @@ class MemoryDisk:
         self.files.pop(path, None)
 
     async def free_bytes(self) -> int:
-        """The disk may be full."""
+        """Report unlimited space, because writing to memory works even if the real disk is full."""
         return _ENOUGH_BYTES

@@ -1,11 +1,13 @@
-"""Finds the newest record of each key in bounded memory, whatever the size of keys and values.
+"""Finds the newest record of each key in bounded memory, regardless of the size of keys and values.
 
-A key counts as its 128-bit hash, from two calls of Python's own ``hash``: SipHash, with a secret key that is
-new in each process, so nobody can make two keys that are taken for one. 24 bytes per record stand in buckets
-by hash. When they become too many, replaced records are removed from the buckets. If that is not enough, the
-last buckets are given up, and the caller reads all records again for their keys.
+A key is represented by a 128-bit hash from two calls of Python's built-in ``hash``. That is SipHash with a
+new secret in each process, so an attacker cannot construct colliding keys.
 
-Records have numbers, in the order in which they are read. The result is one bit for each.
+Each record takes 24 bytes in a bucket that is chosen by its hash. When the buckets grow too large, superseded
+records are removed from them. If that is not enough, the last buckets are dropped, and the caller makes
+another pass over all records for those keys.
+
+Records are numbered in the order in which they are read. The result has one bit per record.
 """
 
 from __future__ import annotations
@@ -15,15 +17,15 @@ from typing import Final
 
 BUCKETS: Final = 256
 GONE: Final = -1
-"""In place of a number: the newest record of its key, and it is to be removed as well."""
+"""Used in place of a record number when the key's newest record is to be removed as well."""
 
 _ENTRY: Final = struct.Struct("=qqq")
-"""Two hashes of the key, and the record's number."""
+"""One bucket entry: two hashes of the key, and the record's number."""
 _SECOND: Final = b"\0second hash"
 
 
 class BitSet:
-    """A growing set of numbers from 0 on, one bit for each."""
+    """A growable set of non-negative integers, stored as one bit each."""
 
     __slots__ = ("_bits",)
 
@@ -38,25 +40,25 @@ class BitSet:
         self._bits[at] |= 1 << (number & 7)
 
     def add_range(self, start: int, count: int) -> None:
-        """Add ``count`` numbers from ``start`` on."""
+        """Add ``count`` consecutive numbers, beginning with ``start``."""
         for number in range(start, start + count):
             self.add(number)
 
     def mask(self, start: int, count: int) -> int:
-        """Bit n is set if ``start`` + n is in the set, for n below ``count``."""
+        """Return a mask of ``count`` bits, in which bit n is set if ``start`` + n is in the set."""
         found = int.from_bytes(self._bits[start >> 3 : (start + count + 7) >> 3], "little")
         return found >> (start & 7) & (1 << count) - 1
 
 
 class NewestKeys:
-    """The newest record of each key, for the keys of some buckets.
+    """Tracks the newest record of each key whose hash falls into a range of buckets.
 
     Args:
-        first: the first of these buckets.
-        bytes_max: limit for the entries.
+        first: The first bucket of the range.
+        bytes_max: The memory limit for the bucket entries.
 
     Attributes:
-        end: the bucket after the last one. Keys from there on need another run, with another object.
+        end: The bucket after the range. Keys in later buckets need another pass, with a new object.
     """
 
     def __init__(self, first: int, bytes_max: int) -> None:
@@ -67,7 +69,7 @@ class NewestKeys:
         self._buckets = [bytearray() for _ in range(BUCKETS)]
 
     def add(self, keys: list[tuple[bytes, int]]) -> None:
-        """Add (key, number of the record) of some records, in the order of the log."""
+        """Add (key, record number) pairs, which must be in log order."""
         pack, buckets, first, end = _ENTRY.pack, self._buckets, self._first, self.end
         for key, number in keys:
             first_hash = hash(key)
@@ -79,7 +81,9 @@ class NewestKeys:
             self._shrink()
 
     def _shrink(self) -> None:
-        """Remove replaced records. If more than three quarters of the limit are left, give up buckets."""
+        """Remove superseded records. If more than three quarters of the memory limit is still in use, drop
+        the last buckets.
+        """
         for bucket in range(self._first, self.end):
             newest = self._newest(bucket)
             self._buckets[bucket] = bytearray().join(

@@ -1,7 +1,7 @@
-"""Reads frames from volumes through their sparse indexes.
+"""Reads encoded log entries from volume files, using their sparse indexes.
 
-Whatever is read is checked first (see ``volume_file``). A read ends before damage, and fails if that is where
-it begins.
+All data is verified before it is returned (see ``volume_file``). A read stops before any damage, and fails if
+the damage is at its start.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftlog.storage.volumes.volume_file import VolumeIndex, read_index, volume_
 
 @dataclass(frozen=True, slots=True)
 class OpenVolume:
-    """An open file and its index."""
+    """An open volume file together with its index."""
 
     file: ReadableFile
     index: VolumeIndex
@@ -30,23 +30,25 @@ class OpenVolume:
 
 
 def damaged_frames(path: str, position: int) -> DamagedData:
-    """The error for a granule whose checksum is wrong."""
+    """Return the error for a block of a volume file whose checksum is wrong."""
     what = f"{path}: the frames at byte {position} are corrupt"
     return DamagedData(what, path=path, position=position)
 
 
 OpenArchived: TypeAlias = Callable[[int, Volume], ReadableFile]
-"""Returns the file that the archive has of a replica's volume. Nothing is asked of the archive yet."""
+"""Takes a replica id and a volume, and returns a file object for the archived copy. It sends no request to
+the archive yet.
+"""
 
 
 async def open_volume(
     disk: Disk, replica_id: int, volume: Volume, open_archived: OpenArchived | None = None
 ) -> OpenVolume:
-    """Open a volume and load its index.
+    """Open a volume file and load its index.
 
     Raises:
-        DamagedData: the file is missing, or its index or trailer is damaged.
-        ArchiveUnavailable: the archive that has it does not answer.
+        DamagedData: The file is missing, or its index or trailer is damaged.
+        ArchiveUnavailable: The volume is in the archive, which cannot be reached.
     """
     path = volume_path(replica_id, volume)
     if volume.is_archived:
@@ -68,10 +70,10 @@ async def open_volume(
 
 
 class VolumeReader:
-    """Reads the volumes of all replicas of a broker, and limits how many are open.
+    """Reads the volume files of all replicas of a broker, and limits how many are open.
 
     Args:
-        on_damage: called with the replica's id and the volume whenever damage is found.
+        on_damage: Called with the replica id and the volume whenever damage is found.
     """
 
     def __init__(self, disk: Disk, config: StorageConfig, on_damage: Callable[[int, Volume], None]) -> None:
@@ -79,23 +81,25 @@ class VolumeReader:
         self._on_damage = on_damage
         self._open_max = config.index_cache_entries
         self.open_archived: OpenArchived | None = None
-        """None: the broker has no archive."""
+        """Opens volume files in the archive. The value is None if the broker has no archive."""
         self.on_archived_damage: Callable[[int, Volume], None] = lambda replica_id, volume: None
-        """As ``on_damage``, for volumes in the archive."""
+        """Called with the replica id and the volume when damage is found in a volume file in the archive."""
         self._opened: OrderedDict[str, OpenVolume] = OrderedDict()
 
     def try_read(
         self, replica_id: int, volume: Volume, offset: int, bytes_max: int
     ) -> list[memoryview] | None:
-        """Frames of the volume from the first batch on that ends behind ``offset``; None if reading would
-        block. All are BATCH frames, and offsets and indexes may jump. The last batch of a volume ends at
-        ``volume.end_offset``, so there is at least one frame for each offset below that.
+        """Return the volume's encoded entries, starting with the first batch that ends after ``offset``, or
+        None if reading would block.
+
+        All entries are batches, and their offsets and indexes may have gaps. The last batch of a volume ends
+        at ``volume.end_offset``, so any offset below that yields at least one entry.
 
         Args:
-            bytes_max: soft limit.
+            bytes_max: A soft limit on the size of the result.
 
         Raises:
-            DamagedData: the file is damaged there.
+            DamagedData: The file is damaged at that offset.
         """
         opened = self._opened.get(volume_path(replica_id, volume))
         if opened is None:
@@ -109,7 +113,7 @@ class VolumeReader:
         return _frames_from(data, self._check(replica_id, volume, opened, slot, size, data), offset)
 
     async def read(self, replica_id: int, volume: Volume, offset: int, bytes_max: int) -> list[memoryview]:
-        """As :meth:`try_read`, but wait for the device."""
+        """Read like :meth:`try_read`, but wait for the disk or the archive if necessary."""
         opened = await self._open(replica_id, volume)
         slot = opened.index.slot_of_offset(offset)
         start, size = opened.index.extent(slot, bytes_max)
@@ -117,10 +121,11 @@ class VolumeReader:
         return _frames_from(data, self._check(replica_id, volume, opened, slot, size, data), offset)
 
     async def find_time(self, replica_id: int, volume: Volume, timestamp_ms: int) -> int | None:
-        """Base offset of the first batch with a record of ``timestamp_ms`` or later; None if there is none.
+        """Return the base offset of the first batch with a timestamp of at least ``timestamp_ms``, or None if
+        there is none.
 
         Raises:
-            DamagedData: the file is damaged there.
+            DamagedData: The file is damaged at that position.
         """
         if not volume.record_count or volume.max_timestamp < timestamp_ms:
             return None
@@ -136,7 +141,9 @@ class VolumeReader:
     def _check(
         self, replica_id: int, volume: Volume, opened: OpenVolume, slot: int, size: int, data: Buffer
     ) -> int:
-        """How many bytes of ``data`` are valid; at least one granule is."""
+        """Return the length of the valid prefix of ``data``, and report any damage. Raise DamagedData if the
+        first indexed block is invalid.
+        """
         valid = opened.index.valid_bytes(slot, size, data)
         if valid < size:
             self._report(replica_id, volume)
@@ -154,7 +161,7 @@ class VolumeReader:
                 self._report(replica_id, volume)
                 raise
             other = self._opened.get(path)
-            if other is not None:  # another read was faster
+            if other is not None:  # A concurrent read opened the volume first.
                 opened.file.close()
                 opened = other
             self._opened[path] = opened
@@ -174,7 +181,7 @@ class VolumeReader:
             opened.file.close()
 
     def close_archived(self) -> None:
-        """Close the files that are in the archive."""
+        """Close all open volume files that are in the archive."""
         for path in [path for path, opened in self._opened.items() if opened.is_archived]:
             self._opened.pop(path).file.close()
 
@@ -185,7 +192,9 @@ class VolumeReader:
 
 
 def _frames_from(data: Buffer, end: int, offset: int) -> list[memoryview]:
-    """The frames of ``data[:end]`` from the first batch on that ends behind ``offset``."""
+    """Return the encoded entries in ``data[:end]``, starting with the first batch that ends after
+    ``offset``.
+    """
     at = 0
     while at < end and batch_fields(data, at)[0] <= offset:
         at += frame_length(data, at)

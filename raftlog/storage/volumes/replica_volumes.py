@@ -1,10 +1,14 @@
-"""The volumes that one replica reads: everything between the start of the partition and that of its log.
+"""Manages the volume files of one replica, which cover everything between the start of the partition and the
+start of the replica's log.
 
-A replica's volumes are replaced as a whole, and only by volumes that it has and that reach as far. Its log is
-dropped only up to where they end. So at each moment, also after a crash, the replica can read every record
-that the partition still has: from the volumes that the state names, or from older volumes and more of the
-log. Those have the same newest records, and some more. Therefore no majority has to hold new volumes before
-the state names them: until a replica has them, it lacks nothing.
+A replica's list of volumes is replaced as a whole, and only by volumes that it already has and that reach at
+least as far. Its log is dropped only up to the end of those volumes. At any moment, even after a crash, the
+replica can therefore read every record that the partition still has. It reads either the volumes that the
+partition's state lists, or older volumes plus more of the log, which hold the same newest records and some
+superseded ones.
+
+This is why new volumes need not be on a majority before the state lists them: a replica that does not have
+them yet is not missing any records.
 """
 
 from __future__ import annotations
@@ -30,27 +34,28 @@ from raftlog.storage.volumes.volume_list import store_volume_list
 
 
 class VolumeFrames(list[Buffer]):
-    """Frames that were read from a volume: there are no aborted records among them."""
+    """Encoded entries that were read from a volume file, and therefore contain no aborted records."""
 
 
 def cover(volumes: Sequence[Volume], start: int, end: int) -> bool:
-    """Whether the volumes have all records of [start, end)."""
+    """Return whether the volume files cover the offsets [start, end)."""
     return start >= end or (
         bool(volumes) and volumes[0].base_offset <= start and end <= volumes[-1].end_offset
     )
 
 
 class ReplicaVolumes:
-    """The volumes of one replica.
+    """Manages the volume files of one replica.
 
     Args:
-        listed: those that it reads, oldest first, as they are in its list on disk.
+        listed: The volumes that the replica reads, oldest first, as stored in its list on disk.
 
     Attributes:
-        damaged: those of them in which damage was found, until they are fetched again.
-        is_incomplete: records are missing between the last volume and the log, because the log had to begin
-            anew behind a peer's snapshot. The replica reads nothing there until it has got volumes.
-        is_removed: the replica was removed, and needs no volumes any more.
+        damaged: The listed volumes in which damage was found. They stay here until they are fetched again.
+        is_incomplete: True if records are missing between the last volume and the log, because the log was
+            restarted after a peer's snapshot. The replica cannot read that range until it has fetched
+            volumes.
+        is_removed: True if the replica was removed, and no longer needs any volumes.
     """
 
     def __init__(
@@ -73,26 +78,26 @@ class ReplicaVolumes:
 
     @property
     def end_offset(self) -> int:
-        """The log may be dropped up to this record offset."""
+        """The record offset at which the volume files end. The log may be dropped up to this offset."""
         return self.listed[-1].end_offset if self.listed else 0
 
     @property
     def is_impaired(self) -> bool:
-        """Whether the replica cannot read all of its records, until it has got volumes."""
+        """True if the replica has to fetch volume files before it can read all of its records."""
         return self.is_incomplete or bool(self.damaged)
 
     @property
     def size_bytes(self) -> int:
-        """Bytes on disk."""
+        """The total size of the volume files on the local disk."""
         return sum(volume.length for volume in self.listed if not volume.is_archived)
 
     @property
     def full_bytes(self) -> int:
-        """The size with which a volume is full."""
+        """The size at which a volume file counts as full."""
         return self._config.volume_bytes
 
     def gaps_below(self, end: int) -> int:
-        """How many offsets of the volumes that end at ``end`` or below have no record."""
+        """Return how many offsets have no record in the volume files that end at or below ``end``."""
         return sum(
             volume.end_offset - volume.base_offset - volume.record_count
             for volume in self.listed
@@ -102,16 +107,17 @@ class ReplicaVolumes:
     # -- reads -----------------------------------------------------------------------------------------------
 
     def try_read(self, offset: int, bytes_max: int) -> VolumeFrames | None:
-        """Frames from the batch on that contains record ``offset`` or is the next one after it; None if
-        reading would block."""
+        """Return encoded entries, starting with the batch that contains or follows ``offset``, or None if
+        reading would block.
+        """
         found = self._reader.try_read(self._spec.replica_id, self._volume_at(offset), offset, bytes_max)
         return None if found is None else VolumeFrames(found)
 
     async def read(self, offset: int, bytes_max: int) -> VolumeFrames:
-        """As :meth:`try_read`, but wait for the device.
+        """Read like :meth:`try_read`, but wait for the disk or the archive if necessary.
 
         Raises:
-            DamagedData: the volume is damaged there, or missing.
+            DamagedData: The volume file is missing, or is damaged at that offset.
         """
         while True:
             volume = self._volume_at(offset)
@@ -126,10 +132,10 @@ class ReplicaVolumes:
                 self._close_if_removed(volume)
 
     def check_kept(self, offset: int) -> None:
-        """Check that the records at this offset were not lost for good.
+        """Check that the records at this offset have not been permanently lost.
 
         Raises:
-            DamagedData: they were.
+            DamagedData: The records are lost.
         """
         number = self._number_at(offset)
         if number < len(self.listed) and self.listed[number].is_lost:
@@ -137,8 +143,9 @@ class ReplicaVolumes:
             raise DamagedData(what, replica_id=self._spec.replica_id)
 
     async def find_time(self, timestamp_ms: int, end: int) -> int | None:
-        """Base offset of the first batch below ``end`` that reaches ``timestamp_ms``; None if there is none.
-        Raises as :meth:`read`."""
+        """Return the base offset of the first batch below ``end`` with a timestamp of at least
+        ``timestamp_ms``, or None if there is none. Raises the same errors as :meth:`read`.
+        """
         for volume in self.listed:
             if volume.base_offset < end and volume.max_timestamp >= timestamp_ms:
                 try:
@@ -146,7 +153,8 @@ class ReplicaVolumes:
                 except DamagedData:
                     if volume in self.listed:
                         raise
-                    return await self.find_time(timestamp_ms, end)  # the volumes were replaced
+                    # The volumes were replaced during the read, so search again.
+                    return await self.find_time(timestamp_ms, end)
                 finally:
                     self._close_if_removed(volume)
                 if found is not None:
@@ -154,7 +162,9 @@ class ReplicaVolumes:
         return None
 
     def next_volume(self, offset: int) -> Volume | None:
-        """The volume that a reader at this offset comes to soon; None: it has not read half of this one."""
+        """Return the volume file that a reader at this offset will need next. Return None if there is none,
+        or if the reader is not yet halfway through the current one.
+        """
         number = self._number_at(offset)
         if number + 1 >= len(self.listed):
             return None
@@ -176,37 +186,40 @@ class ReplicaVolumes:
         )
 
     def _close_if_removed(self, volume: Volume) -> None:
-        """Close a volume that was removed while a read was opening it. Nobody else would, and its space
-        would stay taken."""
+        """Close a volume file that was removed while a read was opening it. Nothing else would close it, and
+        its disk space would not be freed.
+        """
         if self.is_removed or volume not in self.listed:
             self._reader.close_volume(self._spec.replica_id, volume)
 
     def close(self) -> None:
-        """Close the files."""
+        """Close the replica's volume files."""
         for volume in self.listed:
             self._reader.close_volume(self._spec.replica_id, volume)
 
     # -- changes ---------------------------------------------------------------------------------------------
 
     async def has(self, volume: Volume) -> bool:
-        """Whether the volume is here, or in the archive, and not known to be damaged, whether it is in the
-        list or not."""
+        """Return whether the volume file is on this disk or in the archive, and is not known to be damaged.
+        It need not be in the replica's list.
+        """
         if volume in self.damaged:
             return False
         return volume.is_archived or await has_volume(self._disk, self._spec.replica_id, volume)
 
     async def replace(self, volumes: Sequence[Volume], log_start: int) -> bool:
-        """Read these volumes from now on, and remove the others. A crash leaves either list.
+        """Switch to these volume files and remove the others. A crash leaves either the old list or the new
+        one.
 
         Args:
-            log_start: of the partition. Records below it are not needed any more.
+            log_start: The partition's start offset. Records below it are no longer needed.
 
         Returns:
-            False if nothing was changed, because one of them is missing here or they do not reach as far as
-            the present ones, up to which the log may have been dropped.
+            False if nothing was changed, because one of the volumes is missing here, or because they end
+            before the current ones, up to which the log may already have been dropped.
 
         Raises:
-            StorageFull, StorageFailed: the device.
+            StorageFull, StorageFailed: The disk is full or has failed.
         """
         async with self._replacing:
             if self.is_removed or not cover(volumes, log_start, self.end_offset):
@@ -223,7 +236,7 @@ class ReplicaVolumes:
             return True
 
     async def remove(self, volumes: Sequence[Volume]) -> None:
-        """Remove the files of volumes, except those that the replica reads."""
+        """Remove these volume files, except any that the replica currently reads."""
         replica_id = self._spec.replica_id
         read = {volume_path(replica_id, volume) for volume in self.listed if not volume.is_archived}
         for volume in volumes:
@@ -233,10 +246,13 @@ class ReplicaVolumes:
                     await self._disk.remove(volume_path(replica_id, volume))
 
     async def remove_leftovers(self, wanted: Sequence[Volume] = ()) -> None:
-        """Remove the files of volumes that the replica neither reads nor wants. It has got them for a list
-        that others have replaced before it had all of them. Nobody may be making or getting volumes."""
+        """Remove the volume files that are neither in the replica's list nor in ``wanted``.
+
+        Such files were fetched for a list that was superseded before all of its volumes had arrived. No
+        volume may be being built or fetched during this call.
+        """
         if self.is_impaired:
-            return  # the list may have been lost, and not the volumes
+            return  # Keep the files: the list may have been lost while the volumes are intact.
         replica_id = self._spec.replica_id
         kept = {volume_path(replica_id, volume) for volume in (*self.listed, *wanted)}
         folder = replica_folder(replica_id)
@@ -253,8 +269,9 @@ class ReplicaVolumes:
         log_start: int,
         finished: Runs | None = None,
     ) -> list[Volume]:
-        """Make new volumes of the present ones and of segments behind them, for :meth:`replace`. See
-        :func:`~raftlog.storage.volumes.compaction.compact`."""
+        """Compact the current volume files and the segments after them into new volumes, to be passed to
+        :meth:`replace`. See :func:`~raftlog.storage.volumes.compaction.compact`.
+        """
         return await compaction.compact(
             self._disk,
             self._config,
@@ -276,7 +293,9 @@ class ReplicaVolumes:
         log_start: int,
         finished: Runs,
     ) -> list[Volume]:
-        """As :meth:`compact`, of some volumes and of segments behind them. Keys do not matter."""
+        """Run queue compaction: remove finished tasks from the given volume files and the segments after
+        them. Unlike :meth:`compact`, this ignores keys.
+        """
         return await compaction.compact(
             self._disk,
             self._config,
@@ -292,7 +311,9 @@ class ReplicaVolumes:
     async def copy_segments(
         self, segments: Sequence[Segment], *, aborted: Sequence[tuple[int, int, int]], log_start: int
     ) -> list[Volume]:
-        """Make volumes of all records of segments behind the present volumes, for :meth:`replace`."""
+        """Copy all records of the segments that follow the current volume files into new volumes, to be
+        passed to :meth:`replace`.
+        """
         copied = await compaction.copy_to_memory(
             self._disk, self._config, self._spec, segments, aborted=aborted, log_start=log_start
         )
@@ -332,11 +353,11 @@ class ReplicaVolumes:
         log_start: int,
         haste: int = 1,
     ) -> list[tuple[Volume, list[Buffer]]]:
-        """Make volumes of all records of segments behind the present volumes, with the content of their
-        files, as bytes that follow one another. None of these stays here.
+        """Copy all records of the segments into new volume files for upload, and return each volume with the
+        buffers that make up its content. None of the files is kept on this disk.
 
         Args:
-            haste: how many times as fast as a compaction it may write.
+            haste: The factor by which the write rate may exceed that of a normal compaction.
         """
         config = replace(self._config, compaction_bytes_per_s=haste * self._config.compaction_bytes_per_s)
         made = await compaction.copy_to_memory(
@@ -351,21 +372,23 @@ class ReplicaVolumes:
             await self.remove(volumes)
 
     async def read_file(self, volume: Volume) -> bytes:
-        """The whole file of a volume that was made here."""
+        """Return the whole content of a volume file on this disk."""
         return await read_volume_chunk(self._disk, self._spec.replica_id, volume, 0, volume.length)
 
     # -- between brokers -------------------------------------------------------------------------------------
 
     async def restore(self, volume: Volume, sources: Sequence[ReadPart]) -> bool:
-        """Get a volume that is missing or damaged here, for :meth:`replace`. See
-        :func:`~raftlog.storage.volumes.restore.restore_volume`."""
+        """Fetch a volume file that is missing or damaged on this disk, in preparation for :meth:`replace`.
+        See :func:`~raftlog.storage.volumes.restore.restore_volume`.
+        """
         if not await restore_volume(self._disk, self._spec, volume, sources):
             return False
         if volume in self.damaged:
-            self._reader.close_volume(self._spec.replica_id, volume)  # its file was replaced
+            # The file was replaced, so it has to be reopened.
+            self._reader.close_volume(self._spec.replica_id, volume)
             self.damaged.discard(volume)
         return True
 
     async def read_chunk(self, volume: Volume, position: int, size: int) -> bytes:
-        """Read bytes of a volume's file for a peer; b"" if it is not here."""
+        """Read part of a volume file for a peer. Return b"" if the file is not on this disk."""
         return await read_volume_chunk(self._disk, self._spec.replica_id, volume, position, size)

@@ -1,7 +1,7 @@
-"""Restores volumes from whatever is valid, here and in other replicas.
+"""Restores a volume file from the valid parts of the local copy and of other replicas' copies.
 
-All replicas have the same files, and the checksums in a volume prove each part of it. So replicas that are
-damaged at different places restore one another, and only what is damaged is transferred.
+All replicas have identical files, and a volume's checksums verify each part separately. Replicas that are
+damaged in different places can therefore repair one another, and only the damaged parts are transferred.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from raftlog.storage.volumes.volume_file import (
 )
 
 _PART_BYTES: Final = 256 << 10
-"""How much to read at a time: little, because this runs on the broker's event loop beside everything else."""
+"""The size of each read. It is small because the restore shares the broker's event loop with other work."""
 
 
 async def restore_volume(disk: Disk, spec: ReplicaSpec, volume: Volume, sources: Sequence[ReadPart]) -> bool:
-    """Make a replica's file of a volume anew.
+    """Rebuild a replica's copy of a volume file.
 
     Args:
-        sources: read the file of other replicas; they return b"" where there is nothing. They are asked in
-            this order, for what the present file does not have.
+        sources: Functions that read the file from other replicas, and return b"" where they have no data.
+            They are tried in order for the parts that the local file lacks.
 
     Returns:
-        False if some part is valid nowhere. The present file is unchanged then.
+        False if some part has no valid copy anywhere. The local file is unchanged in that case.
 
     Raises:
-        StorageFull, StorageFailed: the device.
+        StorageFull, StorageFailed: The disk is full or has failed.
     """
 
     async def read_here(position: int, size: int) -> Buffer:
@@ -67,13 +67,13 @@ async def restore_volume(disk: Disk, spec: ReplicaSpec, volume: Volume, sources:
 
 
 class _Source:
-    """Reads one file, whose replica may return less at a time than it is asked for."""
+    """Reads one copy of the file, and repeats the read if the replica returns fewer bytes than requested."""
 
     def __init__(self, read: ReadPart) -> None:
         self._read = read
 
     async def read(self, position: int, size: int) -> Buffer:
-        """Read ``size`` bytes; fewer if there are no more."""
+        """Read ``size`` bytes, or fewer if the source has no more."""
         data = bytearray(await self._read(position, size))
         while data and len(data) < size:
             more = await self._read(position + len(data), size - len(data))
@@ -92,7 +92,7 @@ async def _find_index(spec: ReplicaSpec, volume: Volume, sources: Sequence[_Sour
 
 
 async def _find_part(index: VolumeIndex, slot: int, sources: Sequence[_Source]) -> Buffer:
-    """Valid granules from ``slot`` on; b"" if nobody has that one."""
+    """Return valid data from the indexed block ``slot`` on, or b"" if no source has that block."""
     start, size = index.extent(slot, _PART_BYTES)
     for source in sources:
         data = await source.read(start, size)

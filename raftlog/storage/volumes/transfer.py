@@ -1,4 +1,4 @@
-"""Copies volumes between brokers: what the sender reads, and what the receiver writes."""
+"""Copies volume files between brokers: the sender's reads, and the receiver's writes."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ from raftlog.storage.disk import PART_BYTES, Disk, DiskFile, Write
 from raftlog.storage.volumes.volume_file import SYNC_BYTES, UNFINISHED, volume_path
 
 _PAUSE_S: Final = 0.002
-"""Between two parts of what came together."""
+"""The pause between writing two chunks of the same received buffer."""
 
 
 async def has_volume(disk: Disk, replica_id: int, volume: Volume) -> bool:
-    """Whether the replica has the volume's file. Damage inside it is found when it is read."""
+    """Return whether the replica has the volume's file, with the right size. Damage inside the file is
+    detected only when it is read.
+    """
     try:
         return await disk.file_size(volume_path(replica_id, volume)) == volume.length
     except FileNotFoundError:
@@ -26,8 +28,9 @@ async def has_volume(disk: Disk, replica_id: int, volume: Volume) -> bool:
 
 
 async def read_volume_chunk(disk: Disk, replica_id: int, volume: Volume, position: int, size: int) -> bytes:
-    """Read at most ``size`` bytes of a volume's file for a peer; b"" if there is no such file. The bytes are
-    not checked here: the receiver does that."""
+    """Read up to ``size`` bytes of a volume file for a peer, or return b"" if there is no such file. The
+    receiver verifies the bytes, so they are not checked here.
+    """
     try:
         file = await disk.open(volume_path(replica_id, volume))
     except FileNotFoundError:
@@ -39,11 +42,12 @@ async def read_volume_chunk(disk: Disk, replica_id: int, volume: Volume, positio
 
 
 class IncomingVolume:
-    """A volume that is received from a peer. The file gets its name once it is complete, checked and synced.
+    """A volume file that is being received from a peer. It gets its final name once it is complete, verified
+    and synced.
 
     Attributes:
-        position: how many bytes have been received; the next chunk begins there.
-        is_complete: whether the volume is there.
+        position: The number of bytes received so far, which is where the next chunk starts.
+        is_complete: True once the file is in place under its final name.
     """
 
     def __init__(self, disk: Disk, replica_id: int, volume: Volume) -> None:
@@ -58,12 +62,12 @@ class IncomingVolume:
         self._unsynced_bytes = 0
 
     async def write(self, data: Buffer) -> None:
-        """Add the next bytes.
+        """Append the next bytes of the file.
 
         Raises:
-            DamagedData: the file would be complete with these bytes, and is not the volume. What was received
-                is dropped.
-            StorageFull, StorageFailed: the device.
+            DamagedData: These bytes complete the file, but its size or SHA-256 is wrong. The received data is
+                discarded.
+            StorageFull, StorageFailed: The disk is full or has failed.
         """
         ensure(not self.is_complete, self._path)
         if self._file is None:
@@ -71,7 +75,7 @@ class IncomingVolume:
             self._file = await self._disk.open(self._unfinished, create=True)
         for start in range(0, len(data), PART_BYTES):
             if start:
-                await asyncio.sleep(_PAUSE_S)  # leave the device to the journal
+                await asyncio.sleep(_PAUSE_S)  # Let the device serve journal (WAL) syncs in between.
             await self._write_part(self._file, memoryview(data)[start : start + PART_BYTES])
         if self.position >= self._volume.length:
             await self._finish()
@@ -96,7 +100,7 @@ class IncomingVolume:
         self.is_complete = True
 
     async def abort(self) -> None:
-        """Drop what was received, unless the volume is complete. The transfer may begin again."""
+        """Discard the received data, unless the file is complete. The transfer may then be restarted."""
         if self.is_complete:
             return
         if self._file is not None:

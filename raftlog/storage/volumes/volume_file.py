@@ -1,16 +1,17 @@
-"""Names and layout of volume files.
+"""Defines the names and layout of volume files.
 
 ::
 
     | header | frames … | index | trailer |
 
-An item of the index stands for a *granule*, some consecutive frames, and contains their checksum. The trailer
-contains the checksum of the index, and :class:`~raftlog.record.volume.Volume` that of the trailer. So every
-part that is read can be checked without reading the rest, also against data that the disk has written to the
-wrong place.
+Each index item covers a *granule*, a run of consecutive frames (encoded log entries), and contains their
+checksum. The trailer contains the checksum of the index, and :class:`~raftlog.record.volume.Volume` contains
+that of the trailer. Any part can therefore be verified without reading the rest, which also detects data that
+the disk wrote to the wrong place.
 
-The frames are BATCH frames of the log. If a batch has lost records, its frame has a new length and crc, and
-all else in the frame's header is as before. So offsets and indexes may jump, and the crcs form no chain.
+The frames are the log's BATCH frames. If compaction removed records from a batch, its frame has a new length
+and CRC, but the rest of the frame header is unchanged. Offsets and indexes may therefore have gaps, and the
+CRCs do not form a chain.
 """
 
 from __future__ import annotations
@@ -33,11 +34,12 @@ from raftlog.storage.segments.segment import replica_folder
 
 _SUFFIX: Final = ".vol"
 UNFINISHED: Final = ".new"
-"""Appended to the path of a volume that is being written or received."""
+"""The suffix added to the path of a volume file while it is being written or received."""
 UNFINISHED_SUFFIX: Final = _SUFFIX + UNFINISHED
 SYNC_BYTES: Final = 8 << 20
-"""Whoever writes a volume syncs it each time this much was added. Each sync of a growing file delays those of
-the journal, even if there is little left to write."""
+"""A volume file is synced each time this much has been added. The interval is large because each sync of a
+growing file delays the journal's (WAL's) syncs, even if little is left to write.
+"""
 
 _HEADER = struct.Struct(">8sHxx16sI")
 _TRAILER = struct.Struct(">QIQQQQIQQq")
@@ -49,32 +51,35 @@ TRAILER_BYTES: Final = _TRAILER.size + _CRC.size
 
 
 def volume_path(replica_id: int, volume: Volume) -> str:
-    """Path of a volume's file. It contains the SHA-256 of the content, so equal names have equal content."""
+    """Return the path of a volume file. It contains the content's SHA-256, so equal names imply equal
+    content.
+    """
     return f"{replica_folder(replica_id)}/{volume.base_offset:016x}-{volume.sha256.hex()}{_SUFFIX}"
 
 
 def is_volume_name(name: str) -> bool:
-    """Whether a file of a replica's folder is a volume, finished or not."""
+    """Return whether this is the name of a volume file, finished or not."""
     return name.endswith((_SUFFIX, UNFINISHED_SUFFIX))
 
 
 def sha256_in_name(path: str) -> bytes:
-    """The SHA-256 of a volume's content, from the path of its file; b"" if the name has none."""
+    """Return the SHA-256 in the path of a volume file, or b"" if the name contains none."""
     digest = path.removesuffix(_SUFFIX).rpartition("-")[2]
     return bytes.fromhex(digest) if re.fullmatch("[0-9a-f]{64}", digest) else b""
 
 
 def encode_header(topic_id: bytes, partition: int) -> bytes:
-    """The beginning of a volume's file."""
+    """Encode the header of a volume file."""
     head = _HEADER.pack(_MAGIC, _VERSION, topic_id, partition)
     return head + _CRC.pack(crc32c(head))
 
 
 class VolumeIndex:
-    """Four parallel arrays, one item per granule.
+    """A volume file's sparse index: four parallel arrays, with one item per granule (block of consecutive
+    entries).
 
     Args:
-        end: where the frames end in the file; 0 while the index grows.
+        end: The file position at which the entries end, or 0 while the index is being built.
     """
 
     __slots__ = ("crcs", "end", "max_before", "offsets", "positions")
@@ -83,33 +88,46 @@ class VolumeIndex:
         self.end = end
         self.positions = array("Q")
         self.offsets = array("Q")
-        """Record offset after the last batch before the granule; for the first one that of the volume."""
+        """For each indexed block, the record offset after the last batch before it. For the first block, this
+        is the volume's base offset.
+        """
         self.max_before = array("q")
-        """Greatest timestamp in the volume before the granule; -1 for none."""
+        """For each indexed block, the greatest timestamp in the volume before that block, or -1 if there is
+        none.
+        """
         self.crcs = array("Q")
-        """CRC-32C of the granule's bytes."""
+        """The CRC-32C of each indexed block's bytes."""
 
     def slot_of_offset(self, offset: int) -> int:
-        """The granule with the first batch that ends behind ``offset``."""
+        """Return the number of the granule (indexed block) with the first batch that ends after
+        ``offset``.
+        """
         return bisect_right(self.offsets, offset) - 1
 
     def slot_of_time(self, timestamp_ms: int) -> int:
-        """The granule in which timestamps first reach ``timestamp_ms``, if any does."""
+        """Return the number of the granule (indexed block) in which timestamps first reach ``timestamp_ms``,
+        or of the last one if they never do.
+        """
         return max(0, bisect_left(self.max_before, timestamp_ms) - 1)
 
     def slot_after(self, slot: int, position: int) -> int:
-        """The first granule after ``slot`` that begins at or above ``position``; may be one past the last."""
+        """Return the number of the first granule (indexed block) after ``slot`` that starts at or above
+        ``position``. The result may be one past the last.
+        """
         return bisect_left(self.positions, position, slot + 1)
 
     def extent(self, slot: int, bytes_max: int) -> tuple[int, int]:
-        """(position, size) of whole granules from ``slot`` on, with at least ``bytes_max`` bytes."""
+        """Return (position, size) of whole indexed blocks from ``slot`` on, covering at least ``bytes_max``
+        bytes or the rest of the entries.
+        """
         start = self.positions[slot]
         after = self.slot_after(slot, start + bytes_max)
         return start, (self.positions[after] if after < len(self.positions) else self.end) - start
 
     def valid_bytes(self, slot: int, size: int, data: Buffer) -> int:
-        """How many bytes of ``data`` are valid granules. It should have ``size`` bytes, from granule ``slot``
-        on."""
+        """Return the length of the prefix of ``data`` that consists of valid indexed blocks. ``data`` is the
+        result of reading ``size`` bytes from the start of block ``slot``.
+        """
         view = memoryview(data)
         start = self.positions[slot]
         at = 0
@@ -122,12 +140,12 @@ class VolumeIndex:
         return at
 
     def encode(self) -> bytes:
-        """All arrays, big endian, one after another."""
+        """Encode all arrays in big-endian order, one after another."""
         return b"".join(map(to_big_endian, self._arrays()))
 
     @classmethod
     def decode(cls, data: Buffer, end: int) -> VolumeIndex:
-        """The inverse of :meth:`encode`."""
+        """Decode an index that was written by :meth:`encode`."""
         index = cls(end)
         size = len(data) // 4
         for part, into in enumerate(index._arrays()):
@@ -140,10 +158,12 @@ class VolumeIndex:
 
 @dataclass(frozen=True, slots=True)
 class Trailer:
-    """The end of a volume's file. Fields without a comment are those of :class:`Volume`."""
+    """The trailer at the end of a volume file. Undocumented fields have the same meaning as in
+    :class:`Volume`.
+    """
 
     index_position: int
-    """Where the index begins; the frames end there."""
+    """The file position at which the entries end and the index starts."""
     index_crc: int
     base_offset: int
     end_offset: int
@@ -170,7 +190,9 @@ class Trailer:
         return data + _CRC.pack(crc32c(data))
 
     def volume(self, length: int, sha256: bytes, crc: int) -> Volume:
-        """The volume whose file ends with this, and has that length and those checksums."""
+        """Return the description of the volume file that ends with this trailer and has the given length and
+        checksums.
+        """
         return Volume(
             self.base_offset,
             self.end_offset,
@@ -187,7 +209,7 @@ class Trailer:
 
 
 def encode_trailer(volume: Volume, index: VolumeIndex) -> bytes:
-    """The end of the file of ``volume``, which has this index."""
+    """Encode the trailer of a volume file from its description and index."""
     return Trailer(
         index.end,
         crc32c(index.encode()),
@@ -203,10 +225,11 @@ def encode_trailer(volume: Volume, index: VolumeIndex) -> bytes:
 
 
 def decode_trailer(data: Buffer, path: str, position: int) -> tuple[Trailer, int]:
-    """Decode the last bytes of a volume's file, from ``position`` on: the trailer, and its crc.
+    """Decode the trailer of a volume file, and return it together with its CRC. ``data`` was read at
+    ``position``.
 
     Raises:
-        DamagedData: they are corrupt.
+        DamagedData: The trailer is corrupt.
     """
     if len(data) == TRAILER_BYTES:
         crc = _CRC.unpack_from(data, _TRAILER.size)[0]
@@ -216,19 +239,19 @@ def decode_trailer(data: Buffer, path: str, position: int) -> tuple[Trailer, int
 
 
 ReadPart: TypeAlias = Callable[[int, int], Awaitable[Buffer]]
-"""Returns at most so many bytes (the second argument) of a volume's file from a position on."""
+"""A function that takes (position, size) and returns up to that many bytes of a volume file."""
 
 
 async def read_index(read: ReadPart, path: str, length: int, crc: int | None = None) -> VolumeIndex:
-    """Read the index at the end of a volume's file.
+    """Read the index at the end of a volume file.
 
     Args:
-        path: named in error messages.
-        length: of the file.
-        crc: of its trailer; None if it is not known.
+        path: The file's path, for error messages.
+        length: The file's length.
+        crc: The expected CRC of the trailer, or None if it is unknown.
 
     Raises:
-        DamagedData: index or trailer are corrupt.
+        DamagedData: The index or the trailer is corrupt.
     """
     at = max(0, length - TRAILER_BYTES)
     trailer, found = decode_trailer(await read(at, TRAILER_BYTES), path, at)

@@ -1,8 +1,9 @@
-"""The list of the volumes that a replica reads.
+"""Stores the list of the volume files that a replica reads.
 
-It is one file, replaced atomically. So after a crash a replica has either its former volumes or the new ones,
-and whatever else is in its folder is removed. The partition's state names volumes too, but a replica may not
-have these yet: until it has all of them it goes on reading what they replace.
+The list is a single file that is replaced atomically. After a crash, a replica therefore has either its old
+volumes or the new ones, and any other volume files in its folder are removed. The partition's state lists
+volumes too, but a replica may not have those yet. Until it has all of them, it keeps reading the volumes that
+they replace.
 """
 
 from __future__ import annotations
@@ -21,15 +22,17 @@ _VERSION: Final = 1
 
 
 def volume_list_path(replica_id: int) -> str:
-    """Path of a replica's list. There is no such file while the replica reads no volumes."""
+    """Return the path of a replica's list of volume files. The file does not exist until the replica has
+    volumes.
+    """
     return f"{replica_folder(replica_id)}/VOLUMES"
 
 
 async def load_volume_list(disk: Disk, replica_id: int) -> tuple[Volume, ...]:
-    """The volumes that a replica reads, oldest first.
+    """Return the volume files that a replica reads, oldest first.
 
     Raises:
-        DamagedData: the list is corrupt.
+        DamagedData: The list is corrupt.
     """
     path = volume_list_path(replica_id)
     try:
@@ -40,6 +43,6 @@ async def load_volume_list(disk: Disk, replica_id: int) -> tuple[Volume, ...]:
 
 
 async def store_volume_list(disk: Disk, replica_id: int, volumes: tuple[Volume, ...]) -> None:
-    """Replace the list atomically and durably."""
+    """Replace the replica's list of volume files atomically and durably."""
     data = encode_checked(_MAGIC, _VERSION, msgspec.msgpack.encode(volumes))
     await disk.replace_file(volume_list_path(replica_id), data)

@@ -1,4 +1,4 @@
-"""Writes one volume."""
+"""Writes one volume file."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from raftlog.storage.volumes.volume_file import SYNC_BYTES, encode_header
 
 
 class VolumeWriter:
-    """Writes a volume to a new file at ``path``, which is to be renamed afterwards.
+    """Writes a volume to a new file at ``path``. The caller renames the file afterwards.
 
     Args:
-        base_offset: where the volume begins.
-        granule_bytes: distance between items of the index.
-        part_bytes: how much to write at a time.
+        base_offset: The record offset at which the volume starts.
+        granule_bytes: The distance in bytes between index items.
+        part_bytes: The number of bytes to write at a time.
 
     Attributes:
-        size: bytes so far.
-        unwritten_bytes: how many of them are in memory.
+        size: The number of bytes added so far.
+        unwritten_bytes: The number of those bytes that are still buffered in memory.
     """
 
     def __init__(
@@ -51,16 +51,16 @@ class VolumeWriter:
 
     @property
     def end_offset(self) -> int:
-        """Record offset after the last batch."""
+        """The record offset after the last batch."""
         return self._layout.end_offset
 
     @property
     def is_empty(self) -> bool:
-        """Whether the volume covers no record offset."""
+        """True if the volume covers no record offsets."""
         return self.end_offset == self._layout.base_offset
 
     def add(self, frame: Buffer, record_count: int, tombstone_count: int) -> None:
-        """Add the frame of a batch with so many records."""
+        """Add an encoded batch entry that holds the given numbers of records and tombstones."""
         self._layout.add(frame, record_count, tombstone_count)
         self._hold(frame)
 
@@ -70,19 +70,23 @@ class VolumeWriter:
         self.size += len(data)
 
     def copy_unwritten(self) -> None:
-        """Copy what is in memory, so that a few frames do not keep all the data there from which they
-        come."""
+        """Copy the buffered output into one buffer, so that a few small entries do not pin the large read
+        buffers that they came from.
+        """
         self._unwritten = deque([b"".join(self._unwritten)])
 
     @property
     def next_write_bytes(self) -> int:
-        """How much :meth:`write` writes."""
+        """The number of bytes that the next :meth:`write` will write."""
         return min(self.unwritten_bytes, self._part_bytes)
 
     async def write(self, *, is_last: bool = False) -> None:
-        """Write the first part of what is in memory. The last one is synced, and others now and then.
+        """Write the next chunk of the buffered output. The file is synced periodically, and after the last
+        chunk.
 
-        Raises StorageFull and StorageFailed."""
+        Raises:
+            StorageFull, StorageFailed: The disk is full or has failed.
+        """
         if self._file is None:
             await self._disk.remove(self._path)
             self._file = await self._disk.open(self._path, create=True)
@@ -97,7 +101,7 @@ class VolumeWriter:
             self._unsynced_bytes = 0
 
     def _take(self, size: int) -> list[Buffer]:
-        """The first bytes in memory, which are not there any more."""
+        """Remove the first ``size`` bytes from the buffer and return them."""
         taken: list[Buffer] = []
         self.unwritten_bytes -= size
         while size:
@@ -111,7 +115,9 @@ class VolumeWriter:
         return taken
 
     async def finish(self, last_index: int, last_term: int, last_crc: int) -> Volume:
-        """Complete the file. The arguments describe the last log entry that the volume covers."""
+        """Write the index and trailer, close the file, and return the volume's description. The arguments
+        describe the last log entry that the volume covers.
+        """
         end, volume = self._layout.finish(last_index, last_term, last_crc)
         self._hold(end)
         while self.unwritten_bytes:
