@@ -1,8 +1,15 @@
-"""Queues of tasks: workers, the outcomes of tasks, and results.
+"""The client side of task queues: receiving tasks, settling them, and looking up their results.
 
-Begin with ``core``, which belongs to one event loop and joins the others: ``worker`` takes tasks for each
-``taker``, ``reports`` says that they begin, ``outcomes`` how they ended, ``results`` finds what they
-returned. ``blocking`` and ``aio_queue`` are what users have. Their ``work`` is in ``work_threads`` and
-``work_aio``, which share ``running``. ``task_admin`` and ``dead_letter_admin`` are for those who look after a
-queue; ``looking`` reads for both. Brokers give the tasks out (``raftlog/broker/partitions/deliveries.py``).
+A *task* is a record that one worker processes. A worker *settles* a task by reporting how it ended: done, to
+be retried, or failed permanently. A task that fails permanently is copied to a dead-letter topic. The
+*worker* is the process, and a *receiver* is one of its threads or asyncio tasks that processes tasks.
+
+Start with ``core``, which is bound to one event loop and connects the other modules. ``worker`` fetches tasks
+for each receiver (``taker``), ``reports`` tells the brokers which tasks have started, ``outcomes`` tells them
+how tasks ended, and ``results`` looks up what tasks returned.
+
+``blocking`` and ``aio_queue`` are the public handles. Their ``work`` methods are implemented in
+``work_threads`` and ``work_aio``, which share ``running``. ``task_admin`` and ``dead_letter_admin`` implement
+the operator commands, and both read tasks through ``looking``. For the broker side, see
+``raftlog/broker/partitions/deliveries.py``.
 """

@@ -1,4 +1,4 @@
-"""The asynchronous queue of tasks."""
+"""The asyncio handle for a task queue."""
 
 from __future__ import annotations
 
@@ -25,12 +25,13 @@ from raftlog.record.value_types import MaybeNone, ValueT
 from raftlog.units import Span
 
 ANSWER_S: Final = 0.2
-"""Whoever asks for tasks gives the leaders at least this time to answer."""
+"""Minimum timeout of ``take``, so that the partition leaders have time to respond."""
 
 
 class Queue(Handle, Generic[ValueT]):
-    """As :class:`raftlog.Queue`, with ``async for``, ``async with`` and ``await``. Made by
-    :meth:`raftlog.aio.Log.queue`."""
+    """The asyncio version of :class:`raftlog.Queue`, for use with ``async for``, ``async with`` and
+    ``await``. Create one with :meth:`raftlog.aio.Log.queue`.
+    """
 
     def __init__(self, cluster: ClusterClient, topic: str, config: QueueConfig) -> None:
         super().__init__("queue")
@@ -40,7 +41,7 @@ class Queue(Handle, Generic[ValueT]):
         cluster.dependents.add(self._core)
         self._producer: Producer | None = None
         self._changed = Waiters()
-        """Those of :meth:`work`."""
+        """Wakes calls of :meth:`work` that are waiting, for example for the queue to be stopped."""
 
     async def put(
         self,
@@ -52,7 +53,7 @@ class Queue(Handle, Generic[ValueT]):
         priority: int = 0,
         id: str | None = None,
     ) -> str:
-        """As :meth:`raftlog.Queue.put`."""
+        """Add a task and return its id. See :meth:`raftlog.Queue.put`."""
         self._check_open()
         record = self._core.record(value, key, delay, headers, priority)
         if id is not None:
@@ -68,7 +69,7 @@ class Queue(Handle, Generic[ValueT]):
         *,
         priority: int = 0,
     ) -> list[str]:
-        """As :meth:`raftlog.Queue.put_many`."""
+        """Add many tasks at once and return their ids. See :meth:`raftlog.Queue.put_many`."""
         self._check_open()
         core = self._core
         if keys is None and not delay and not priority:
@@ -89,12 +90,12 @@ class Queue(Handle, Generic[ValueT]):
         return self._producer
 
     def __aiter__(self) -> AsyncIterator[Task[ValueT]]:
-        """Task after task, for ever; ends when the queue is stopped or closed."""
+        """Iterate over tasks as they arrive, until the queue is stopped or closed."""
         self._check_open()
         return Tasks(self)
 
     async def take(self, count: int = 1, timeout: float | None = None) -> list[Task[ValueT]]:
-        """As :meth:`raftlog.Queue.take`."""
+        """Wait for tasks and return up to ``count`` of them. See :meth:`raftlog.Queue.take`."""
         self._check_open()
         check_count(count, "count")
         seconds = None if timeout is None else max(check_timeout(timeout), ANSWER_S)
@@ -103,7 +104,8 @@ class Queue(Handle, Generic[ValueT]):
             return []
         taker, deadline = Taker(worker, count), Deadline(seconds, asyncio.get_running_loop().time)
         await self._wait(taker, seconds)
-        while not (taker.chunk.tasks or deadline.over() or self.is_stopped):  # the topic is another one now
+        # The wait ends early, without tasks, if the topic was deleted and recreated.
+        while not (taker.chunk.tasks or deadline.over() or self.is_stopped):
             await self._wait(taker, deadline.left())
         if self.is_stopped:
             return []
@@ -115,15 +117,18 @@ class Queue(Handle, Generic[ValueT]):
     async def work(
         self, fn: Callable[[Task[ValueT]], Any], threads: int = THREADS, stop_timeout: Span | None = STOP_S
     ) -> int:
-        """As :meth:`raftlog.Queue.work`. An ``async`` function runs on this loop, ``threads`` calls at a
-        time; any other one on threads. If this is cancelled, the queue is stopped, and all tasks go back at
-        once."""
+        """Call ``fn`` for each task until the queue is stopped. See :meth:`raftlog.Queue.work`.
+
+        An ``async`` function runs on the current event loop, with up to ``threads`` concurrent calls. A
+        regular function runs on threads. Cancelling this call stops the queue and releases all tasks
+        immediately.
+        """
         self._check_open()
         stop_s = check_work(fn, threads, stop_timeout)
         return await AioWork(self, fn, threads).run(stop_s)
 
     async def _iteration(self) -> tuple[AsyncIterator[Task], Taker] | None:
-        """An iterator, and its taker; None: the queue is stopped."""
+        """Return a new task iterator and its receiver, or None if the queue is stopped."""
         self._check_open()
         worker = await self._core.worker_within(None)
         if worker is None:
@@ -132,7 +137,7 @@ class Queue(Handle, Generic[ValueT]):
         return Tasks(self, taker), taker
 
     def stop(self) -> None:
-        """As :meth:`raftlog.Queue.stop`. It is not awaited."""
+        """Stop starting new tasks. See :meth:`raftlog.Queue.stop`. This method is not a coroutine."""
         self._core.stop()
         if self._changed and self._is_of_this_process():
             self._loop.call_soon_threadsafe(self._changed.wake)
@@ -143,7 +148,7 @@ class Queue(Handle, Generic[ValueT]):
         return self._core.is_stopped
 
     async def _wait(self, taker: Taker, timeout: float | None) -> None:
-        """Wait until the taker has tasks."""
+        """Wait until the receiver has tasks or the timeout expires."""
         core = self._core
         worker = await core.worker_within(timeout)
         if worker is None:
@@ -159,7 +164,7 @@ class Queue(Handle, Generic[ValueT]):
             raise error
 
     async def result(self, task_id: str, timeout: float | None = None) -> ValueT | MaybeNone:
-        """As :meth:`raftlog.Queue.result`."""
+        """Wait for a task to end and return its result. See :meth:`raftlog.Queue.result`."""
         self._check_open()
         try:
             async with asyncio.timeout(check_timeout(timeout)):
@@ -170,41 +175,41 @@ class Queue(Handle, Generic[ValueT]):
             raise not_ended(task_id, timeout) from None
 
     async def status(self, task_id: str) -> str:
-        """As :meth:`raftlog.Queue.status`."""
+        """Return the state of a task. See :meth:`raftlog.Queue.status`."""
         return (await self.describe(task_id)).state
 
     async def describe(self, task_id: str) -> TaskDescription:
-        """As :meth:`raftlog.Queue.describe`."""
+        """Return a task's state and its number of failed attempts. See :meth:`raftlog.Queue.describe`."""
         self._check_open()
         return await self._core.describe(task_id)
 
     async def inspect(self, task_id: str, timeout: float | None = None) -> TaskStatus:
-        """As :meth:`raftlog.Queue.inspect`."""
+        """Return a task's state, progress or outcome. See :meth:`raftlog.Queue.inspect`."""
         self._check_open()
         return await inspect_within(self._core, task_id, timeout)
 
     async def cancel(self, task_id: str) -> bool:
-        """As :meth:`raftlog.Queue.cancel`."""
+        """Cancel a task that has not finished yet. See :meth:`raftlog.Queue.cancel`."""
         self._check_open()
         return await self._core.cancel(task_id)
 
     async def create(self) -> None:
-        """As :meth:`raftlog.Queue.create`."""
+        """Create the queue and its result and dead-letter topics. See :meth:`raftlog.Queue.create`."""
         self._check_open()
         await self._core.create()
 
     async def size(self) -> int:
-        """As :meth:`raftlog.Queue.size`."""
+        """Return the number of unfinished tasks. See :meth:`raftlog.Queue.size`."""
         self._check_open()
         return await self._core.size()
 
     async def flush(self, timeout: float | None = None) -> None:
-        """As :meth:`raftlog.Queue.flush`."""
+        """Wait until the outcomes of all settled tasks are committed. See :meth:`raftlog.Queue.flush`."""
         self._check_open()
         await flush_within(self._core, timeout)
 
     async def close(self) -> None:
-        """As :meth:`raftlog.Queue.close`."""
+        """Flush, then release all unfinished tasks. See :meth:`raftlog.Queue.close`."""
         if self._begin_close():
             await self._cluster.dependents.close(self._core)
 
@@ -213,9 +218,8 @@ class Queue(Handle, Generic[ValueT]):
 
     async def __aenter__(self) -> Self:
         self._check_open()
-        with suppress(
-            TimeoutError, ConnectionLost
-        ):  # workers wait for brokers, other calls say it themselves
+        # Unreachable brokers are not an error yet: workers wait for them, and other calls raise on their own.
+        with suppress(TimeoutError, ConnectionLost):
             async with asyncio.timeout(OPEN_S):
                 await self._core.open()
         return self
@@ -228,7 +232,7 @@ class Queue(Handle, Generic[ValueT]):
 
 
 class Tasks(AsyncIterator[Task]):
-    """The iterator over a queue. Each asyncio task has its own."""
+    """An iterator over the tasks of a queue. Each asyncio task needs its own."""
 
     __slots__ = ("_queue", "_taker")
 
@@ -267,10 +271,10 @@ class Tasks(AsyncIterator[Task]):
 
 
 async def flush_within(core: QueueCore, timeout: float | None) -> None:
-    """Flush.
+    """Flush the queue, waiting at most ``timeout`` seconds.
 
     Raises:
-        RequestTimeout: some ends of tasks are still under way, and continue.
+        RequestTimeout: some task outcomes are not committed yet. They are still sent in the background.
     """
     try:
         async with asyncio.timeout(check_timeout(timeout)):
@@ -282,10 +286,10 @@ async def flush_within(core: QueueCore, timeout: float | None) -> None:
 
 
 async def inspect_within(core: QueueCore, task_id: str, timeout: float | None) -> TaskStatus:
-    """Inspect a task.
+    """Return the status of a task, waiting at most ``timeout`` seconds.
 
     Raises:
-        RequestTimeout: that takes longer than so many seconds.
+        RequestTimeout: the status could not be determined in time.
     """
     try:
         async with asyncio.timeout(check_timeout(timeout)):
@@ -299,5 +303,5 @@ async def inspect_within(core: QueueCore, task_id: str, timeout: float | None) -
 
 
 def not_ended(task_id: str, timeout: float | None) -> RequestTimeout:
-    """The error for a task without a result."""
+    """Build the error for a task that did not end within the timeout."""
     return RequestTimeout(f"task {task_id!r} has not ended within {timeout} s", indeterminate=False)

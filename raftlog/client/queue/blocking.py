@@ -1,7 +1,7 @@
-"""The blocking queue of tasks: how threads use and wait for ``client.queue``.
+"""The blocking handle for a task queue.
 
-A thread hands tasks out to itself from its own chunk. The I/O thread fills the chunks, and tells the brokers
-how tasks ended.
+Each user thread takes tasks from its own chunk (a short list of prefetched tasks). The I/O thread refills the
+chunks and reports task outcomes to the brokers.
 """
 
 from __future__ import annotations
@@ -32,8 +32,10 @@ from raftlog.units import Span
 
 
 class Queue(IoHandle[QueueCore], Generic[ValueT]):
-    """A topic whose records are tasks: each goes to one worker, until it is done. Made by
-    :meth:`raftlog.Log.queue`. Thread-safe, and picklable as the Log is."""
+    """A topic whose records are tasks. Each task is delivered to one worker at a time until it is done.
+
+    Create one with :meth:`raftlog.Log.queue`. A queue is thread-safe, and can be pickled like the Log.
+    """
 
     def __init__(self, owner: Connects, client: ProcessClient, topic: str, config: QueueConfig) -> None:
         super().__init__("queue", owner, client)
@@ -42,7 +44,7 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         self._worker: Worker | None = None
         self._takers = threading.local()
         self._changed = Waiters()
-        """Those of :meth:`work`."""
+        """Wakes calls of :meth:`work` that are waiting, for example for the queue to be stopped."""
 
     def __reduce__(self) -> Any:
         return _queue_of, (self._owner, self._core.topic, self._core.config)
@@ -57,23 +59,24 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         priority: int = 0,
         id: str | None = None,
     ) -> str:
-        """Add a task. It is synced on a majority of the brokers when this returns.
+        """Add a task. When this call returns, the task has been synced to disk on a majority of the replicas.
 
         Args:
-            value: bytes, or an argument of the queue's ``serde``.
-            key: bytes. Tasks of a key are in one partition; see the setting ``order``.
-            delay: seconds before which it is not begun, or a time such as "2h".
+            value: bytes, or a value that the queue's ``serde`` can serialise.
+            key: bytes. Tasks with the same key go to the same partition; see the ``order`` setting.
+            delay: how long to wait before the task may start, in seconds or as a duration such as "2h".
             headers: pairs of (str, bytes or None).
-            priority: from -100 to 100; with the setting ``order="priority"`` higher ones begin first.
-            id: a text of your own. If a task of this id is not finished, or was put within the last day, this
-                changes nothing.
+            priority: an integer from -100 to 100. With ``order="priority"``, higher priorities start first.
+            id: your own id for the task, used for deduplication. If a task with this id is unfinished, or was
+                added within the last day, the call does nothing.
 
         Returns:
-            The task's id, for :meth:`result`, :meth:`status` and :meth:`cancel`.
+            The task's id, for use with :meth:`result`, :meth:`status` and :meth:`cancel`.
 
         Raises:
-            UnknownTopic, InvalidRecord, SerializationError, RecordTooLarge: there is no new task.
-            DeliveryTimeout: there may be one. With ``id`` it is RequestTimeout or ConnectionLost.
+            UnknownTopic, InvalidRecord, SerializationError, RecordTooLarge: the task was not added.
+            DeliveryTimeout: the task may or may not have been added. If ``id`` is given, RequestTimeout or
+                ConnectionLost is raised instead.
         """
         self._check_open()
         record = self._core.record(value, key, delay, headers, priority)
@@ -89,15 +92,15 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         *,
         priority: int = 0,
     ) -> list[str]:
-        """Add many tasks, in much less time than one after another.
+        """Add many tasks at once, which is much faster than calling :meth:`put` for each.
 
         Args:
-            values: as for :meth:`put`.
-            keys: as many keys; None: no task has one.
-            delay, priority: as for :meth:`put`.
+            values: one value per task, as for :meth:`put`.
+            keys: one key per task, or None if the tasks have no keys.
+            delay, priority: apply to all of the tasks; see :meth:`put`.
 
         Returns:
-            The tasks' ids, in their order.
+            The ids of the tasks, in the order of ``values``.
         """
         self._check_open()
         core = self._core
@@ -110,8 +113,11 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         return [id_of_put(each.result()) for each in sent]
 
     def _writer(self) -> Producer:
-        """What writes tasks, from the caller's thread: the fewer steps the loop has to take, the sooner a
-        worker has them."""
+        """Return the producer that writes tasks, creating it on first use.
+
+        The caller's thread uses the producer directly. The fewer steps the I/O loop has to take, the sooner a
+        worker receives the task.
+        """
         if not self._core.is_open:
             self._io.call(self._core.open())
         if self._producer is None:
@@ -122,25 +128,28 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         return self._producer
 
     def __iter__(self) -> Iterator[Task[ValueT]]:
-        """Task after task, for ever; ends when the queue is stopped or closed. Each thread has its own
-        iterator."""
+        """Iterate over tasks as they arrive, until the queue is stopped or closed. Each thread needs its own
+        iterator.
+        """
         self._check_open()
         try:
             worker = self._begin()
-        except Closed:  # while it waited for brokers
+        except Closed:  # the queue was closed while this call waited for the brokers
             worker = None
         return iter(()) if worker is None else Tasks(self, worker)
 
     def take(self, count: int = 1, timeout: float | None = None) -> list[Task[ValueT]]:
-        """Return tasks as soon as there are any; none once the queue is stopped.
+        """Wait for tasks and return them as soon as there are any. Return an empty list once the queue is
+        stopped.
 
         Args:
-            count: at most so many.
-            timeout: seconds, after which the list is empty; None: wait for ever. Leaders have 0.2 s to
-                answer even if it is 0, and 5 s when the queue is opened.
+            count: the maximum number of tasks to return.
+            timeout: seconds after which an empty list is returned, or None to wait indefinitely. Even with a
+                timeout of 0, the brokers get 0.2 s to respond, and 5 s when the queue is first opened.
 
         Raises:
-            UnknownTopic, NeedsUpgrade, PermissionDenied: there is no such queue for you.
+            UnknownTopic, NeedsUpgrade, PermissionDenied: the topic does not exist, the cluster is too old for
+                this queue, or the user may not use it.
             Closed: the queue is closed.
         """
         self._check_open()
@@ -160,51 +169,57 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
                 self._core.prepare(task)
             taken = [task for task in tasks if not task.is_lost and not task.is_over]
             chunk.at = at + len(tasks)
-            if chunk.tasks is not all_tasks:  # see Chunk
+            if chunk.tasks is not all_tasks:  # the I/O loop took tasks back meanwhile; see Chunk
                 chunk.at = at
                 continue
-            if taken:  # now the caller has them: nothing is called from here on
+            # No calls between advancing chunk.at and returning, so an interrupt cannot lose the tasks.
+            if taken:
                 return taken
             if deadline.over():
                 return []
             self._wait(taker, deadline.left())
-        self._takers.own = None  # what it was about to begin goes back, too
+        self._takers.own = None  # Dropping the receiver also releases the tasks that it has not started.
         return []
 
     def work(
         self, fn: Callable[[Task[ValueT]], Any], threads: int = THREADS, stop_timeout: Span | None = STOP_S
     ) -> int:
-        """Call ``fn(task)`` for task after task, until the queue is stopped.
+        """Call ``fn(task)`` for each task until the queue is stopped.
 
-        What it returns is the task's result. If it raises, ``sys.exit`` included, the task is tried again as
-        after ``with task``; it may also end the task itself. An ``async`` function runs on one event loop
-        beside the threads, and is cancelled when its task is. A task that has lost two workers runs alone.
+        The return value of ``fn`` becomes the task's result. If ``fn`` raises (including ``sys.exit``), the
+        task is retried, just as with ``with task``. ``fn`` may also settle the task itself. Calls of an
+        ``async`` function share one separate event loop, and a call is cancelled when its task is cancelled.
+        A task that has already lost two workers runs alone, in case it is what crashed them.
 
-        In the main thread, SIGTERM and Ctrl-C call :meth:`stop` until this returns, and a further Ctrl-C
-        gives all tasks back and raises KeyboardInterrupt. In other threads signals are left alone. Stopping
-        costs no attempt, also not that of a task which raises meanwhile.
+        When called in the main thread, this method handles SIGTERM and Ctrl-C by calling :meth:`stop`.
+        Another Ctrl-C releases all tasks and raises KeyboardInterrupt. In other threads, signal handlers are
+        not changed. Stopping does not count as a failed attempt, even for a task that raises during the
+        shutdown.
 
         Args:
-            fn: takes a :class:`raftlog.Task`.
-            threads: how many tasks run at a time.
-            stop_timeout: seconds that running tasks have after :meth:`stop`; None: as long as they take. Then
-                others begin them anew. Here ``task.is_lost`` is set, and ``async`` functions are cancelled;
-                others go on until they return or the process ends.
+            fn: a function that takes a :class:`raftlog.Task`.
+            threads: the number of tasks that run concurrently.
+            stop_timeout: seconds that running tasks get to finish after :meth:`stop`, or None for no limit.
+                After that, other workers restart them. In this process ``task.is_lost`` is set and ``async``
+                functions are cancelled; regular functions keep running until they return or the process
+                exits.
 
         Returns:
-            How many tasks were not done within ``stop_timeout``.
+            The number of tasks that did not finish within ``stop_timeout``.
 
         Raises:
-            ConfigError: an argument is wrong.
-            UnknownTopic, NeedsUpgrade, PermissionDenied: there is no such queue for you, or not any more.
-            RequestTimeout: 2 s after ``stop_timeout`` the brokers have not committed how all tasks ended.
+            ConfigError: an argument is invalid.
+            UnknownTopic, NeedsUpgrade, PermissionDenied: the topic does not exist or was deleted, the cluster
+                is too old for this queue, or the user may not use it.
+            RequestTimeout: the brokers had not committed all task outcomes 2 s after ``stop_timeout``
+                expired.
         """
         self._check_open()
         stop_s = check_work(fn, threads, stop_timeout)
         return WorkThreads(self, fn, threads).run(stop_s)
 
     def _iteration(self) -> tuple[Iterator[Task], Taker] | None:
-        """An iterator, and its taker; None: the queue is stopped."""
+        """Return a new task iterator and its receiver, or None if the queue is stopped."""
         self._check_open()
         worker = self._begin()
         if worker is None:
@@ -213,11 +228,14 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         return tasks, tasks._taker
 
     def stop(self) -> None:
-        """Begin no more tasks, for good: iterations and :meth:`take` end, and what this process has fetched
-        ahead goes to others at once, with no attempt counted. Tasks that have begun are ended as usual, and
-        all else that the queue does still works.
+        """Permanently stop starting new tasks.
 
-        This does not wait. Any thread may call it, and a signal handler, also when the queue is closed.
+        Iterators end, and :meth:`take` returns an empty list. Prefetched tasks are released to other workers
+        immediately, without counting an attempt. Tasks that have already started can be settled as usual, and
+        all other methods keep working.
+
+        This call does not block. It is safe to call from any thread or from a signal handler, even after the
+        queue is closed.
         """
         self._core.stop()
         self._changed.wake()
@@ -228,13 +246,15 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         return self._core.is_stopped
 
     def _begin(self, timeout: float | None = None) -> Worker | None:
-        """The worker; None: the brokers have not answered in time, or the queue is stopped."""
+        """Return the worker, creating it if needed. Return None if the brokers did not respond in time or the
+        queue is stopped.
+        """
         if self._worker is None or self._worker.is_outdated:
             self._worker = self._io.call(self._core.worker_within(timeout))
         return self._worker
 
     def _wait(self, taker: Taker, timeout: float | None) -> None:
-        """Wait until the taker has tasks. If the thread is interrupted, it finds them the next time."""
+        """Wait until the receiver has tasks. If the thread is interrupted, its next call finds them."""
         worker, io, core = self._begin(timeout), self._io, self._core
         if worker is None:
             return
@@ -249,19 +269,20 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
             raise error
 
     def result(self, task_id: str, timeout: float | None = None) -> ValueT | MaybeNone:
-        """Wait until a task has ended, and return its result, from any process.
+        """Wait for a task to end and return its result. Any process can call this.
 
         Args:
-            task_id: what :meth:`put` has returned.
-            timeout: seconds; None: as long as it takes.
+            task_id: the id returned by :meth:`put`.
+            timeout: seconds to wait, or None to wait indefinitely.
 
         Returns:
-            ``task.result`` as its worker has set it; None if it has not.
+            The ``task.result`` that the worker set, or None if it set no result.
 
         Raises:
-            TaskFailed: it has failed for good. TaskCancelled: somebody has cancelled it.
-            UnknownTask, ConfigError: there is no task of that id, or its result has expired.
-            RequestTimeout: it has not ended in time.
+            TaskFailed: the task failed permanently.
+            TaskCancelled: the task was cancelled.
+            UnknownTask, ConfigError: there is no task with this id, or its result has expired.
+            RequestTimeout: the task did not end in time.
         """
         self._check_open()
         check_timeout(timeout)
@@ -274,78 +295,82 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
         return self._core.read_result(value)
 
     def status(self, task_id: str) -> str:
-        """What is known of a task: "waiting", "running", "delayed" or "finished". A task is finished, too,
-        when it was cancelled or has become a dead letter; :meth:`inspect` tells these apart.
+        """Return the state of a task: "waiting", "running", "delayed" or "finished".
+
+        Cancelled and dead-lettered tasks also count as finished. Use :meth:`inspect` to tell these cases
+        apart.
 
         Raises:
-            UnknownTask, ConfigError: there is no task of that id.
+            UnknownTask, ConfigError: there is no task with this id.
         """
         return self.describe(task_id).state
 
     def describe(self, task_id: str) -> TaskDescription:
-        """As :meth:`status`, and how often the task has failed: ``(state, failed)``."""
+        """Return ``(state, failed)``: the task's :meth:`status` and its number of failed attempts."""
         self._check_open()
         return self._io.call(self._core.describe(task_id))
 
     def inspect(self, task_id: str, timeout: float | None = None) -> TaskStatus:
-        """What a task does, how far it has come, or how it has ended. This does not wait for its end.
+        """Return a task's state, progress or outcome, without waiting for the task to end.
 
         Args:
-            task_id: what :meth:`put` has returned.
-            timeout: seconds; None: as long as it takes. If a worker was killed amid a transaction, how later
-                tasks have ended is known only when that is over.
+            task_id: the id returned by :meth:`put`.
+            timeout: seconds to wait, or None to wait indefinitely. If a worker was killed during a
+                transaction, the outcomes of later tasks cannot be read until that transaction has ended.
 
         Raises:
-            UnknownTask, ConfigError: there is no task of that id.
-            RequestTimeout: it is not known in time.
+            UnknownTask, ConfigError: there is no task with this id.
+            RequestTimeout: the status could not be determined in time.
         """
         self._check_open()
         return self._io.call(inspect_within(self._core, task_id, timeout))
 
     def cancel(self, task_id: str) -> bool:
-        """Finish a task before it is done. Nobody begins it any more; a worker that has it already learns
-        from ``task.is_lost`` that its work is in vain.
+        """Cancel a task, so that no worker starts it. A worker that is already running the task sees
+        ``task.is_lost`` become true.
 
         Returns:
-            False if it was finished before.
+            True if the task was cancelled, or False if it had already finished.
 
         Raises:
-            UnknownTask, ConfigError: there is no task of that id.
+            UnknownTask, ConfigError: there is no task with this id.
         """
         self._check_open()
         return self._io.call(self._core.cancel(task_id), keep=True)
 
     def create(self) -> None:
-        """Create the queue and its topics of results and dead letters, unless they exist. They are created
-        when somebody needs them, too: call this for workers and callers who may not do that.
+        """Create the queue and its result and dead-letter topics, unless they already exist.
+
+        All of these are also created on first use. Call this method in advance if workers and callers lack
+        the permission to create them.
 
         Raises:
-            UnknownTopic: there is no topic of tasks.
-            PermissionDenied: this user may not do it either.
+            UnknownTopic: the topic that holds the tasks does not exist.
+            PermissionDenied: this user may not create them.
         """
         self._check_open()
         self._io.call(self._core.create())
 
     def size(self) -> int:
-        """How many tasks are not finished: those that wait, run, or are delayed."""
+        """Return the number of unfinished tasks, whether waiting, running or delayed."""
         self._check_open()
         return self._io.call(self._core.size())
 
     def flush(self, timeout: float | None = None) -> None:
-        """Wait until the brokers have committed how all tasks have ended that are done by now.
+        """Wait until the brokers have committed the outcomes of all tasks settled so far.
 
         Args:
-            timeout: seconds; None: as long as it takes.
+            timeout: seconds to wait, or None to wait indefinitely.
 
         Raises:
-            RequestTimeout: some are still under way, and continue.
-            PermissionDenied: the user may not write how a task has ended, so that one is given back.
+            RequestTimeout: some outcomes are not committed yet. They are still sent in the background.
+            PermissionDenied: the user may not write a task's outcome, so that task was returned to the queue.
         """
         self._check_open()
         self._io.call(flush_within(self._core, timeout))
 
     def close(self) -> None:
-        """Flush, and give back the tasks that are not done. Closing twice does nothing.
+        """Flush, then release all unfinished tasks. Closing a closed queue does nothing.
 
         If the calling thread is interrupted, closing continues in the background.
         """
@@ -356,7 +381,7 @@ class Queue(IoHandle[QueueCore], Generic[ValueT]):
 
 
 class Tasks(Iterator[Task]):
-    """The iterator over a queue."""
+    """An iterator over the tasks of a queue."""
 
     __slots__ = ("_prepares", "_queue", "_taker")
 
@@ -378,11 +403,12 @@ class Tasks(Iterator[Task]):
                     chunk.at = at + 1
                     continue
                 if chunk.may_begin(task):
-                    if chunk.at == at:  # else a signal handler has taken it
-                        chunk.at = at + 1  # now the caller has it: nothing is called from here on
+                    if chunk.at == at:  # otherwise a signal handler has taken this task meanwhile
+                        # No calls from here to the return, so an interrupt cannot lose the task.
+                        chunk.at = at + 1
                         if chunk.tasks is tasks:
                             return task
-                        chunk.at = at  # see Chunk
+                        chunk.at = at  # the I/O loop took tasks back meanwhile; see Chunk
                     continue
             taker.measure(monotonic())
             try:
@@ -390,11 +416,11 @@ class Tasks(Iterator[Task]):
             except Closed:
                 break
         with suppress(Closed):
-            queue._check_open()  # it may be another process's
+            queue._check_open()  # raises if the queue was inherited through a fork
         raise StopIteration
 
 
 def _queue_of(owner: Any, topic: str, config: QueueConfig) -> Queue:
-    """The same queue in another process."""
+    """Reopen a pickled queue in another process."""
     made: Queue = owner._queue(topic, config)
     return made

@@ -1,7 +1,7 @@
-"""One process's use of a queue: what the blocking and the asynchronous handle have in common.
+"""The queue implementation that the blocking and asyncio handles share.
 
-Everything runs on one event loop, but for the methods by which a task says how it ended. Those may be called
-from any thread: they put a note into a list that the loop empties.
+Everything runs on one event loop, except the methods that settle a task. Any thread may call those: they
+append the outcome to a deque, which the event loop drains.
 """
 
 from __future__ import annotations
@@ -82,30 +82,32 @@ from raftlog.units import Span, seconds_of
 log = logging.getLogger("raftlog.client")
 
 PUT_SETTINGS: Final = ProducerConfig(batch_bytes=16 * KIB)
-"""Small batches, because each worker that gets a part of one is sent all of it."""
+"""Batches are kept small, because a worker that receives any task in a batch is sent the whole batch."""
 Header: TypeAlias = tuple[str, bytes | None]
 DELAY_MAX_S: Final = 3600.0
-"""The longest pause before a task is tried again, unless ``retry`` names one."""
+"""Maximum backoff before a task is retried. An explicit delay passed to ``retry`` is not capped."""
 CLOSE_S: Final = 30.0
-"""How long a closed queue waits for brokers to commit how its tasks have ended."""
+"""How long ``close`` waits for the brokers to commit the remaining task outcomes."""
 OPEN_S: Final = 5.0
-"""However short a timeout is, a queue has so long to open, and to say that there is no such topic."""
+"""Minimum time allowed for opening a queue, so that a missing topic is reported even if the caller's timeout
+is very short.
+"""
 RESULT_BYTES_MAX: Final = 64 << 20
-"""While more bytes of results wait to be written, a process begins no further tasks."""
+"""A process starts no new tasks while more than this many bytes of results are waiting to be written."""
 _DELAY_LIMIT_S: Final = 10 * 365 * 86_400
 _offset_of: Final = attrgetter("offset")
 _TRACEBACKS_MAX: Final = 20
-"""So many failures of a process are logged with their traceback."""
+"""Only this many task failures are logged with a traceback. Later ones get a single line."""
 
 
 class QueueCore:
-    """A queue, on the running loop.
+    """The state of one queue handle, bound to the running event loop.
 
     Args:
-        cluster: the client.
-        topic: its name.
-        config: settings.
-        call_soon: runs a callback on the loop, from any thread.
+        cluster: the cluster client.
+        topic: the name of the topic that holds the tasks.
+        config: the queue's settings.
+        call_soon: schedules a callback on the event loop, and may be called from any thread.
     """
 
     def __init__(
@@ -117,17 +119,20 @@ class QueueCore:
         self._cluster = cluster
         self._call_soon = call_soon
         self._notes: deque[tuple[Task, Callable[[Task], None] | None]] = deque()
-        """Tasks that have ended, and how. None: it is done, and has no result."""
+        """Settled tasks that the event loop has not processed yet, each with the function that applies its
+        outcome. The function is None if the task is done and has no result.
+        """
         self._turn = 0
-        """How often the notes were collected."""
+        """The number of times that :meth:`collect` has run."""
         self._asked = -1
-        """The turn in which the loop was last asked to do so soon. It is written after that: if a thread is
-        interrupted in between, the next one asks again."""
+        """The value of ``_turn`` when a collection was last scheduled on the event loop. It is set after
+        scheduling, so if a thread is interrupted in between, the next thread schedules one again.
+        """
         self._dropped: deque[Held] = deque()
         self._opening: asyncio.Task[TopicView] | None = None
         self._view: TopicView | None = None
         self._begun = 0
-        """In how many partitions the queue exists for sure."""
+        """The number of partitions in which the queue has been opened."""
         self._worker: Worker | None = None
         self._acknowledgements: Acknowledgements
         self._ends: TransactionalEnds | None = None
@@ -136,31 +141,31 @@ class QueueCore:
         self._results: Results | None = None
         self._questions = Questions(cluster, config.group)
         self._progressed: set[Task] = set()
-        """Tasks whose progress the loop has not seen yet."""
+        """Tasks with a progress update that the event loop has not processed yet."""
         self._ids: TaskIds
         self._result_topic: ResultTopic
         self._dead_letters: DeadLetterTopics
         self._unwritten: dict[Task, int] = {}
-        """Tasks whose results are being written, and how many bytes these have."""
+        """Maps each task whose result is still being written to the size of that result in bytes."""
         self._unwritten_bytes = 0
         self._busy: set[asyncio.Task[None]] = set()
-        """Tasks that prepare dead letters and results."""
+        """Background asyncio tasks that prepare dead letters and results."""
         self._tracebacks = itertools.count(1)
         self._has_warned = False
         self._refusal: PermissionDenied | None = None
-        """Why a task could not end, until somebody has flushed."""
+        """The permission error that prevented a task from being settled. The next flush raises it."""
         self.is_stopped = False
-        """Whether this process begins no more tasks."""
+        """True once :meth:`stop` has been called. The process then starts no new tasks."""
         self._awaiting_worker: set[asyncio.Timeout] = set()
         self._is_closed = False
         self._is_inherited = False
-        """Through a fork: this is the parent process's."""
+        """True in a forked child process, where this object still belongs to the parent."""
         _cores.add(self)
 
-    # -- the beginning ---------------------------------------------------------------------------------------
+    # -- opening ---------------------------------------------------------------------------------------------
 
     async def open(self) -> TopicView:
-        """Find the topic, and make sure that the queue exists in all of its partitions.
+        """Look up the topic, and make sure that the queue exists in all of its partitions.
 
         Raises:
             UnknownTopic, InvalidTopic, NeedsUpgrade, ConnectionLost, RequestTimeout.
@@ -172,14 +177,18 @@ class QueueCore:
             self._opening.add_done_callback(ignore_exception)
         opening = self._opening
         if not opening.done():
-            await asyncio.wait([opening])  # others may wait for it after this caller's timeout
-        if self._is_closed:  # meanwhile: whoever opens it must not begin anything that nobody would end
+            # Unlike a plain await, this does not cancel the shared task if this caller times out.
+            await asyncio.wait([opening])
+        # Closed while waiting: the caller must not start anything, because it would never be cleaned up.
+        if self._is_closed:
             raise Closed("the queue is closed")
         return opening.result()
 
     @property
     def is_open(self) -> bool:
-        """Whether the topic is the one that was opened, without further partitions. Any thread may ask."""
+        """Whether the queue is open in all current partitions and its topic has not been deleted. Safe to
+        read from any thread.
+        """
         view = self._view
         return view is not None and len(view.partitions) == self._begun and not view.partitions[0].deleted
 
@@ -191,9 +200,9 @@ class QueueCore:
         is_new, count = view is not self._view, len(view.partitions)
         try:
             await self._begin_in(view.partitions[0 if is_new else self._begun :])
-        except PermissionDenied:  # who only puts tasks there leaves this to the workers
+        except PermissionDenied:  # A user who may only add tasks leaves creating the queue to the workers.
             pass
-        except UnknownTopic:  # the cache had a deleted one
+        except UnknownTopic:  # the metadata cache held a topic that has since been deleted
             return await self._open()
         if is_new:
             self._ids = TaskIds(self._cluster, view, began_ms)
@@ -227,15 +236,16 @@ class QueueCore:
             )
 
     async def create(self) -> None:
-        """See the handles."""
+        """Create the queue and its result and dead-letter topics, unless they already exist."""
         await self._begin_in((await self.open()).partitions)
         if self._keeps_results:
             await self._result_topic.create()
         await self._dead_letters.create(self.config.dead_letters or topic_for(self.topic))
 
     async def worker(self) -> Worker:
-        """What takes tasks for this process. It waits for brokers that are away, as a worker does that has
-        begun.
+        """Return the worker that fetches tasks for this process, creating it if needed.
+
+        If the brokers are unreachable, wait for them indefinitely, just as a running worker does.
 
         Raises:
             UnknownTopic, InvalidTopic, NeedsUpgrade, Closed.
@@ -261,8 +271,9 @@ class QueueCore:
         return self._worker
 
     async def worker_within(self, timeout: float | None) -> Worker | None:
-        """As :meth:`worker`; None: not within so many seconds, and :data:`OPEN_S` at least; or the queue
-        is stopped."""
+        """Return the :meth:`worker`, or None if the queue is stopped or the timeout expires. The timeout is
+        raised to at least :data:`OPEN_S`.
+        """
         if self.is_stopped:
             return None
         with suppress(TimeoutError):
@@ -276,7 +287,7 @@ class QueueCore:
         return None
 
     def stop(self) -> None:
-        """Begin no more tasks. Any thread may call this, between any two lines."""
+        """Stop starting new tasks. Thread-safe, and safe to call from a signal handler."""
         self.is_stopped = True
         if not (self._is_closed or self._is_inherited):
             self._call_soon(self._stop)
@@ -295,7 +306,7 @@ class QueueCore:
         return is_retriable(error)
 
     def _leave_former_topic(self) -> None:
-        """The topic was deleted and created again: what this process had of it is nobody's."""
+        """Discard the previous worker and its tasks, if any, because the topic was deleted and recreated."""
         worker, ends, self._ends = self._worker, self._ends, None
         self._unwritten.clear()
         self._unwritten_bytes = 0
@@ -305,15 +316,17 @@ class QueueCore:
         if ends is not None:
             self._cluster.spawn(ends.stop())
 
-    # -- putting tasks ---------------------------------------------------------------------------------------
+    # -- adding tasks ----------------------------------------------------------------------------------------
 
     def own(self, producer: ProducerCore) -> None:
-        """This producer writes tasks, and is closed with the queue. Any thread may call this."""
+        """Take ownership of a producer that writes tasks, so that it is closed with the queue.
+        Thread-safe.
+        """
         producer.has_owner = True
         self._writers.append(producer)
 
     def now_ms(self) -> int:
-        """Milliseconds since the epoch."""
+        """Return the wall-clock time in milliseconds since the epoch."""
         return self._cluster.runtime.wall_ms()
 
     def record(
@@ -324,10 +337,10 @@ class QueueCore:
         headers: Iterable[Header] = (),
         priority: int = 0,
     ) -> tuple[str, bytes | None, Any, Iterable[Header]]:
-        """The record of a task: topic, value, key and headers. Any thread may call this.
+        """Build the record for a task, as (topic, value, key, headers). Thread-safe.
 
         Raises:
-            ConfigError, InvalidRecord, SerializationError: it has none.
+            ConfigError, InvalidRecord, SerializationError: an argument is invalid or cannot be serialised.
         """
         delay = _seconds(delay)
         if delay:
@@ -350,14 +363,14 @@ class QueueCore:
             )
 
     async def put_once(self, task_id: str, record: tuple[str, bytes | None, Any, Iterable[Header]]) -> str:
-        """Write what :meth:`record` has returned, unless there is a task of this id."""
+        """Write a record built by :meth:`record`, unless a task with this id already exists."""
         await put_once(self._cluster, await self.open(), task_id, *record[1:])
         return task_id
 
     def records(
         self, values: Iterable[Any], keys: Iterable[Any] | None, delay: Span, priority: int
     ) -> list[tuple[str, bytes | None, Any, Iterable[Header]]]:
-        """As :meth:`record`, for many tasks."""
+        """Build the records for many tasks. See :meth:`record`."""
         given, delay = list(_each(values, "values")), _seconds(delay)
         keyed = [None] * len(given) if keys is None else list(_each(keys, "keys"))
         if len(keyed) != len(given):
@@ -365,18 +378,18 @@ class QueueCore:
         return [self.record(value, key, delay, (), priority) for value, key in zip(given, keyed, strict=True)]
 
     def encode(self, values: Iterable[Any]) -> list[bytes | None]:
-        """The bytes of many tasks. Any thread may call this.
+        """Serialise the values of many tasks. Thread-safe.
 
         Raises:
-            InvalidRecord, SerializationError: one of them has none.
+            InvalidRecord, SerializationError: one of the values cannot be serialised.
         """
         return [self._encode(value, "a task") for value in _each(values, "values")]
 
     def _encode(self, given: Any, what: str) -> bytes | None:
-        """Return the bytes of a task or of its result.
+        """Serialise a task's value or its result.
 
         Raises:
-            InvalidRecord, SerializationError: it has none.
+            InvalidRecord, SerializationError: the value cannot be serialised.
         """
         serde = self.config.serde
         if serde is None:
@@ -391,7 +404,7 @@ class QueueCore:
         except Exception as error:  # user code may raise anything
             raise SerializationError(f"cannot serialise {what} of queue {self.topic!r}: {error!r}") from error
 
-    # -- how a task ended, from any thread -------------------------------------------------------------------
+    # -- settling tasks, from any thread ---------------------------------------------------------------------
 
     def _note(self, task: Task, end: Callable[[Task], None] | None) -> None:
         if task.is_over:
@@ -410,20 +423,23 @@ class QueueCore:
             worker.marks.done.append(task)
         turn = self._turn
         if end is not None:
-            self._call_soon(self.collect)  # somebody may wait for the result, or for another attempt
+            # Collect immediately: a caller may be waiting for the result, or a worker for the retry.
+            self._call_soon(self.collect)
         elif self._asked != turn:
             self._call_soon(self._collect_soon)
             self._asked = turn
 
     def finish(self, task: Task, result: Any) -> None:
-        """See :class:`~raftlog.client.queue.task.TaskEnds`."""
+        """Mark a task as done, with an optional result."""
         if result is None or not self._keeps_results:
             self._note(task, None)
             return
         self._note(task, partial(self._done_with, self._encode(result, "the result") or b""))
 
     def give_back(self, task: Task, delay: Span | None, *, counts: bool) -> None:
-        """See :class:`~raftlog.client.queue.task.TaskEnds`."""
+        """Return a task to the queue. If ``counts`` is true, count a failed attempt, and dead-letter the task
+        if it has no retries left.
+        """
         delay = None if delay is None else _seconds(delay)
         if not counts:
             self._note(task, partial(self._return, 0, delay or 0.0))
@@ -434,14 +450,14 @@ class QueueCore:
             self._note(task, partial(self._return, 1, pause))
 
     def fail(self, task: Task, why: str | BaseException, dead_letters: str | None = None) -> None:
-        """See :class:`~raftlog.client.queue.task.TaskEnds`."""
+        """Fail a task permanently and move it to a dead-letter topic."""
         if dead_letters is not None:
             validate_topic_name(dead_letters)
         error = why if isinstance(why, BaseException) else RaftlogError(why or "the worker gave up")
         self._note(task, partial(self._begin_dead_letter, error, dead_letters))
 
     def raised(self, task: Task, error: Exception) -> None:
-        """See :class:`~raftlog.client.queue.task.TaskEnds`."""
+        """Log an exception raised while processing a task, then retry or dead-letter the task."""
         has_traceback = next(self._tracebacks) <= _TRACEBACKS_MAX
         log.warning("%r failed: %s", task, text_of(error), exc_info=error if has_traceback else None)
         if task.failed >= self.config.retries:
@@ -450,7 +466,7 @@ class QueueCore:
             self.give_back(task, None, counts=True)
 
     def progressed(self, task: Task) -> None:
-        """See :class:`~raftlog.client.queue.task.TaskEnds`."""
+        """Schedule a report of the task's latest progress to its partition leader."""
         if not (self._is_inherited or self._is_closed or task in self._progressed):
             self._progressed.add(task)
             self._call_soon(self._report_progress, task)
@@ -461,13 +477,15 @@ class QueueCore:
             self._worker.reports.progress(task)
 
     def dropped(self, task: Held) -> None:
-        """See :class:`~raftlog.client.queue.task.TaskEnds`. This may be called between any two lines."""
+        """Retry a task that was garbage-collected without being settled. Safe to call from ``__del__``, at
+        any point in any thread.
+        """
         if not self._is_inherited:
             self._dropped.append(task)
             self._call_soon(self.collect)
 
     def prepare(self, task: Task) -> bool:
-        """Deserialise a task's value. Returns False if that fails: the task is dead then."""
+        """Deserialise a task's value in place. If that fails, dead-letter the task and return False."""
         serde = self.config.serde
         if serde is None or task._raw is not None or task.value is None:
             return True
@@ -480,30 +498,37 @@ class QueueCore:
         task._raw = raw
         return True
 
-    # -- how a task ended, on the loop -----------------------------------------------------------------------
+    # -- settling tasks, on the event loop -------------------------------------------------------------------
 
     def ask(self, taker: Taker, arrived: Callable[[], object]) -> None:
-        """Give the taker tasks when there are some, and call ``arrived`` then, or if there is an error.
-        Whoever was interrupted may have left notes."""
+        """Request tasks for a receiver, and call ``arrived`` when it has tasks or an error.
+
+        Also collect pending outcomes, since an interrupted thread may have left some without scheduling a
+        collection.
+        """
         assert self._worker is not None, "a taker has a worker"
         taker.arrived = arrived
         try:
-            self._worker.ask(taker)  # first: if it waits now, how its last tasks ended is said at once
+            # Ask first: if the receiver now has to wait, the outcomes of its last tasks are sent immediately.
+            self._worker.ask(taker)
             self.collect()
             self._acknowledgements.send_if_awaited()
-        except Exception as bug:  # the loop would only log it, and a thread wait for ever
+        # The event loop would only log the error, and the thread would wait forever.
+        except Exception as bug:
             log.exception("queue %s of topic %s", self.config.group, self.topic)
             taker.error = RaftlogError(f"the queue cannot go on: {bug!r}")
             taker.tell()
 
     def _collect_soon(self) -> None:
-        """Tasks are done. The loop takes the interpreter from the threads that work on others, so it runs
-        once for all that are done within a while."""
+        """Schedule one collection for all tasks that finish within a short interval. Collecting each task
+        separately would keep taking the GIL from the threads that process tasks.
+        """
         self._acknowledgements.send_soon()
 
     def collect(self) -> None:
-        """Pass on how tasks have ended."""
-        self._turn += 1  # first: from now on whoever adds a note asks again
+        """Process the pending task outcomes, and queue them for sending to the brokers."""
+        # Increment first, so that a thread that adds an outcome from now on schedules another collection.
+        self._turn += 1
         notes = self._notes
         done: dict[int, list[Task]] = {}
         while notes:
@@ -521,7 +546,9 @@ class QueueCore:
             self._try_again(self._dropped.popleft())
 
     def _try_again(self, task: Held) -> None:
-        """A worker has forgotten a task, or was interrupted."""
+        """Retry a task that user code dropped without settling it, by mistake or because it was
+        interrupted.
+        """
         if self._worker is None or task.offset not in self._worker.held.get(task.partition, {}):
             return
         if not self._has_warned:
@@ -555,11 +582,13 @@ class QueueCore:
             self.result_refused(task, value)
 
     def result_taken(self, task: Task) -> None:
-        """See :class:`~raftlog.client.queue.outcomes.EndingTasks`."""
+        """Stop counting a task's result as unwritten, because its leader has responded."""
         self._hold(-self._unwritten.pop(task, 0))
 
     def result_refused(self, task: Task, value: bytes) -> None:
-        """See :class:`~raftlog.client.queue.outcomes.EndingTasks`. A transaction writes it."""
+        """Write a result in a transaction, because the task's leader cannot accept it with the
+        acknowledgement.
+        """
         if not self._result_topic.is_known:
             self._spawn(self._create_and_send_result, task, value)
             return
@@ -567,8 +596,9 @@ class QueueCore:
         self._write(task, outputs, partial(self._refit_result, task, outputs))
 
     def _hold(self, size: int) -> None:
-        """There are so many bytes of results more (or less) to write. Begin no further tasks while there are
-        too many."""
+        """Add ``size``, which may be negative, to the bytes of unwritten results. Pause new tasks while the
+        total is above the limit.
+        """
         assert self._worker is not None, "a task has a worker"
         self._unwritten_bytes += size
         self._worker.hold(is_full=self._unwritten_bytes > RESULT_BYTES_MAX)
@@ -584,11 +614,11 @@ class QueueCore:
         self._send_result(task, value)
 
     def forget_results(self) -> None:
-        """Somebody has deleted the topic of results: look for it again."""
+        """Forget that the result topic exists, because it was deleted. Its next use recreates it."""
         self._result_topic.forget()
 
     async def _create_anew(self, outputs: Sequence[Output]) -> Sequence[Output]:
-        """Somebody has deleted a topic to which these go."""
+        """Recreate the topics of these outputs, after one of them was found to be deleted."""
         self._result_topic.forget()
         self._dead_letters.forget()
         for topic in {each.topic for each in outputs} - {self._result_topic.name, None}:
@@ -600,7 +630,10 @@ class QueueCore:
     async def _refit_result(
         self, task: Task, outputs: Sequence[Output], error: RaftlogError
     ) -> Sequence[Output]:
-        """The result cannot be written, so the task has failed."""
+        """Return the outputs to write after a result was rejected.
+
+        If the result topic was deleted, recreate it and retry. Otherwise the task fails and is dead-lettered.
+        """
         if isinstance(error, UnknownTopic):
             return await self._create_anew(outputs)
         log.error("the result of %r cannot be written: %s", task, error)
@@ -622,14 +655,14 @@ class QueueCore:
     async def _letter_and_result(
         self, task: Task, error: BaseException, topic: str | None = None
     ) -> list[Output]:
-        """The dead letter of a task, and the result that says so."""
+        """Build a task's dead letter and, if the queue keeps results, the result that records the failure."""
         topic = topic or self.config.dead_letters or topic_for(self.topic)
         await self._dead_letters.create(topic)
         letter = dead_letter(task.record, topic, self.config.group, error, task.failed + 1)
         return [letter, await self.failure_of(task, letter)] if self._keeps_results else [letter]
 
     async def failure_of(self, task: Task, letter: Output) -> Output:
-        """What others get who ask for the result of a task that has become this dead letter."""
+        """Build the result record that reports a dead-lettered task as failed."""
         await self._result_topic.create()
         reason = next((value or b"" for name, value in letter.headers if name == "dead.error"), b"")
         return self._result_topic.output(_id_of(task), FAILED, None, reason.decode(errors="replace"))
@@ -641,8 +674,10 @@ class QueueCore:
         return outputs
 
     def _write(self, task: Task, outputs: Sequence[Output], refit: Any) -> None:
-        """End a task together with what it writes."""
-        if task.is_lost:  # while that was prepared; the worker may be that of another topic by now
+        """Finish a task and write its outputs in one transaction."""
+        # The task was lost while its outputs were prepared. By now the worker may belong to a recreated
+        # topic.
+        if task.is_lost:
             self._hold(-self._unwritten.pop(task, 0))
             return
         if self._ends is None:
@@ -669,8 +704,9 @@ class QueueCore:
             self._not_ended(task, error)
 
     def _not_ended(self, task: Task, error: RaftlogError) -> None:
-        """Give a task back whose end cannot be written. If a permission is missing, trying again does not
-        help, so whoever flushes next is told."""
+        """Return a task to the queue because its outcome cannot be written. Retrying does not fix a missing
+        permission, so the next flush raises that error.
+        """
         self._return(1, self.config.retry_delay, task)
         if isinstance(error, PermissionDenied):
             self._refusal = error
@@ -685,15 +721,15 @@ class QueueCore:
 
     @property
     def owner(self) -> TaskOwner:
-        """Who has the tasks of this process."""
+        """The identity (topic, group and worker id) under which this process holds tasks."""
         assert self._worker is not None, "a task has a worker"
         return TaskOwner(self.topic, self._worker.topic_id, self.config.group, self._worker.id)
 
     def in_transaction(self, tasks: Sequence[Task]) -> dict[int, FinishedTasks]:
-        """Describe tasks that a transaction finishes.
+        """Group the tasks that a transaction will finish by partition.
 
         Raises:
-            TaskLost: one of them is not this worker's any more, or has ended.
+            TaskLost: one of the tasks is already settled, or is no longer held by this worker.
         """
         by_partition: dict[int, list[Task]] = {}
         for task in tasks:
@@ -708,7 +744,7 @@ class QueueCore:
         }
 
     async def results_of(self, tasks: Sequence[Task]) -> list[Output]:
-        """The results of these tasks, for the transaction that finishes them."""
+        """Build the result records for these tasks, to be written by the transaction that finishes them."""
         values = [
             (task, self._encode(task.result, "the result"))
             for task in tasks
@@ -719,54 +755,56 @@ class QueueCore:
         return [self._result_topic.output(_id_of(task), DONE, value) for task, value in values]
 
     def committed(self, tasks: Sequence[Task]) -> None:
-        """The transaction has finished them."""
+        """Forget these tasks, because the transaction that finishes them has committed."""
         assert self._worker is not None, "a task has a worker"
         for task in tasks:
             task.is_over = True
             if not task.is_lost:
                 self._worker.forget(task.partition, Runs.of((task.offset,)))
 
-    # -- tasks that this process does not begin --------------------------------------------------------------
+    # -- tasks that this process does not start --------------------------------------------------------------
 
     def not_begun(self, task: Task, delay_ms: int) -> None:
-        """See :class:`~raftlog.client.queue.worker.Returns`."""
+        """Release a task that was never started, without counting an attempt."""
         task.is_over = True
         self._acknowledgements.returned(task._held, task.failed, delay_ms)
 
     def records_removed(self, partition: int, tasks: Runs, newest_term: int) -> None:
-        """See :class:`~raftlog.client.queue.worker.Returns`."""
+        """Acknowledge tasks whose records no longer exist."""
         self._acknowledgements.done(partition, tasks, newest_term)
 
     def worn_out(self, task: Task) -> None:
-        """See :class:`~raftlog.client.queue.worker.Returns`."""
+        """Dead-letter a task that arrived with no attempts left."""
         task.is_over = True
-        task.failed -= 1  # this attempt does not take place
+        task.failed -= 1  # the current attempt never starts, so it is not counted
         self._begin_dead_letter(RaftlogError("its workers died, or took longer than time_limit"), None, task)
 
     def worker_lost(self, worker: str) -> None:
-        """See :class:`~raftlog.client.queue.worker.Returns`."""
+        """Abort any open transaction of a worker that the broker reported as lost."""
         self._spawn(self._abort, transactional_id_of(self.config.group, worker))
 
     async def _abort(self, transactional_id: str) -> None:
-        """End the transaction of a lost worker, which would hold up the results of others until it times
-        out."""
+        """Abort a lost worker's open transaction, which would block other workers' results until it times
+        out.
+        """
         admin = TransactionAdmin(self._cluster)
-        with suppress(RaftlogError):  # there is none, or it times out
+        with suppress(RaftlogError):  # either there is no such transaction, or it will time out anyway
             if (await admin.describe_transaction(transactional_id)).state == "ongoing":
                 await admin.abort_transaction(transactional_id)
 
-    # -- questions -------------------------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------------------
 
     async def _find(self, task_id: str) -> TaskId:
-        """The task that an id names.
+        """Resolve a task id, generated or caller-supplied, to the task's partition and offset.
 
         Raises:
-            ConfigError: it is no id. UnknownTask: it is one of a deleted topic, or none that is known.
+            ConfigError: the string is not a valid task id.
+            UnknownTask: the id is unknown, or belongs to a deleted topic.
         """
         view = await self.open()
         if may_be_own(task_id):
             found = None
-            with suppress(IncompatibleVersion, NeedsUpgrade):  # such clusters have none
+            with suppress(IncompatibleVersion, NeedsUpgrade):  # older clusters have no caller-supplied ids
                 found = await find_own(self._cluster, view, task_id)
             if found is not None:
                 return found
@@ -775,7 +813,7 @@ class QueueCore:
         return task
 
     async def result(self, task_id: str) -> Any:
-        """Wait for the end of a task, and return its result."""
+        """Wait for a task to end, and return its serialised result."""
         if not self._keeps_results:
             raise ConfigError(
                 f'queue {self.topic!r} was opened with results="none"', hint="ask for its status"
@@ -789,7 +827,7 @@ class QueueCore:
         return self._results
 
     async def inspect(self, task_id: str) -> TaskStatus:
-        """See the handles."""
+        """Return a task's state, progress or outcome. See :meth:`raftlog.Queue.inspect`."""
         task = await self._find(task_id)
         row = await self._ask(task)
         if row.state != FINISHED or not self._keeps_results:
@@ -815,25 +853,25 @@ class QueueCore:
             raise DeserializationError(f"cannot deserialise a result of {self.topic!r}: {error!r}") from error
 
     async def describe(self, task_id: str) -> TaskDescription:
-        """See the handles."""
+        """Return a task's state and its number of failed attempts."""
         row = await self._ask(await self._find(task_id))
         return TaskDescription(row.state, row.failed)
 
     async def state_of(self, task: TaskId) -> str:
-        """Whether a task is finished, or what it does."""
+        """Return the state of a task: waiting, running, delayed or finished."""
         return (await self._ask(task)).state
 
     async def size(self) -> int:
-        """How many tasks are not finished."""
+        """Return the number of unfinished tasks."""
         count = partial(self._count, await self.open())
         deadline = asyncio.get_running_loop().time() + CALL_TIMEOUT_S
         return await retry(count, random=self._cluster.runtime.random, deadline=deadline)
 
     async def _count(self, view: TopicView) -> int:
-        """Ask the leaders of all partitions.
+        """Count the unfinished tasks by querying the leaders of all partitions.
 
         Raises:
-            Busy, ConnectionLost: leaders have changed meanwhile.
+            Busy, ConnectionLost: a leader changed during the count.
         """
         request = DescribeQueuesRequest([view.topic_id], [self.config.group])
         leaders = await asyncio.gather(*(self._cluster.seek_leader(each) for each in view.partitions))
@@ -843,13 +881,13 @@ class QueueCore:
         rows = {row.partition: row for answer, _ in answers for row in answer.queues}
         unknown = [each for each in view.partitions if each.index not in rows]
         if unknown:
-            with suppress(PermissionDenied):  # then the workers will begin there
+            with suppress(PermissionDenied):  # the workers will open the queue in those partitions
                 await self._begin_in(unknown)
                 raise Busy(f"other brokers lead partitions of {self.topic!r} now, or they are new")
         return sum(row.waiting + row.running + row.delayed for row in rows.values())
 
     async def cancel(self, task_id: str) -> bool:
-        """Finish a task, whoever has it. Returns False if it was finished already."""
+        """Cancel a task, regardless of which worker holds it. Return False if it had already finished."""
         task = await self._find(task_id)
         view = await self.open()
         if await self.state_of(task) == FINISHED:
@@ -882,13 +920,13 @@ class QueueCore:
             return False
         raise error
 
-    # -- the end ---------------------------------------------------------------------------------------------
+    # -- shutdown --------------------------------------------------------------------------------------------
 
     async def flush(self) -> None:
-        """Wait until the ends of all tasks are committed that were said before.
+        """Wait until the outcomes of all tasks settled so far are committed.
 
         Raises:
-            PermissionDenied: a task could not end, and is given back.
+            PermissionDenied: a task's outcome could not be written, so the task was returned to the queue.
         """
         await self._flush()
         refusal, self._refusal = self._refusal, None
@@ -897,9 +935,9 @@ class QueueCore:
 
     async def _flush(self) -> None:
         self.collect()
-        for _ in range(
-            2
-        ):  # a refused result goes on in a transaction, and a refused transaction the other way
+        # Two rounds: a rejected result falls back to a transaction, and a failed transaction returns its task
+        # with an acknowledgement.
+        for _ in range(2):
             while self._busy:
                 await asyncio.wait(self._busy)
             if self._ends is not None:
@@ -908,7 +946,7 @@ class QueueCore:
                 await self._acknowledgements.flush()
 
     async def close(self) -> None:
-        """Flush, give back the other tasks, and disconnect."""
+        """Flush, release the remaining tasks, and disconnect."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -932,12 +970,12 @@ class QueueCore:
 
 
 def id_of_put(written: RecordMetadata) -> str:
-    """The id of a task that was just written."""
+    """Return the id of a task that was just written."""
     return str(TaskId(written.partition, written.offset, written.timestamp_ms))
 
 
 def ids_of_put(written: Iterable[BatchRange], time_ms: int) -> list[str]:
-    """The ids of tasks that were just written, all with this time."""
+    """Return the ids of tasks that were just written, all with the timestamp ``time_ms``."""
     return [
         f"{each.partition}-{offset}-{time_ms}"
         for each in written
@@ -969,7 +1007,7 @@ def _seconds(delay: Span) -> float:
 
 
 def _each(given: Iterable[Any], name: str) -> Iterable[Any]:
-    """Refuse one text or mapping, of which a serde would make a task for each letter or key."""
+    """Reject a single string or mapping, which would otherwise become one task per character or key."""
     if isinstance(given, str | bytes | Mapping) and given:
         raise InvalidRecord(f"{name} is one {type(given).__name__}, not a list with an item for each task")
     return given

@@ -1,11 +1,12 @@
-"""The dead letters of a queue, one by one: look at them, retry them, remove them.
+"""Lists, retries and removes the dead letters of a queue.
 
-Their topic is itself a queue, of the group ``<queue>.revive``: a letter is dead until it is finished there.
-Removing finishes it. Retrying finishes it in a transaction that also puts its task, so that happens once,
-however many try it, and wherever they are interrupted.
+The dead-letter topic is itself a queue, with the group ``<queue>.revive``. A dead letter is listed until it
+is finished in that queue. Removing a dead letter finishes it. Retrying finishes it in a transaction that also
+adds the new task, so a dead letter is retried exactly once, even if several callers try at the same time or
+are interrupted.
 
-``raftlog queues revive`` of commit a711ed59 has read them as a consumer group of the same name. Letters below
-that group's offsets count as finished.
+As of commit a711ed59, ``raftlog queues revive`` read dead letters with a consumer group of the same name.
+Dead letters below that group's committed offsets therefore count as finished.
 """
 
 from __future__ import annotations
@@ -59,51 +60,55 @@ Letters: TypeAlias = Literal["all"] | Iterable[str]
 
 _ID: Final = re.compile(r"([0-9]{1,9}):([0-9]{1,18})")
 _PATIENCE_S: Final = 4 * TRANSACTION_TIMEOUT_MS / 1000
-"""Letters that a killed process was retrying are free again when its transaction has timed out."""
+"""How long to keep retrying. If a process was killed while retrying dead letters, they stay locked until its
+transaction times out.
+"""
 _CLOSE_S: Final = 5.0
 _CLOCKS_MS: Final = 5_000
-"""The time in an id may be that of a broker, and not the record's."""
+"""Allowed clock skew. The time in a task id may come from a broker's clock rather than from the record."""
 _NOT_DEAD: Final = "there is no such dead letter, or it was retried or removed"
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
-    """A task that has failed for good, and was neither retried nor removed. What its headers do not say is
-    None, as for the letters of share groups."""
+    """A task that failed permanently and has not been retried or removed.
+
+    Fields that are missing from the record's headers are None, as in dead letters written for share groups.
+    """
 
     id: str
-    """Partition and offset in the topic of dead letters, as in "0:12"."""
+    """The partition and offset in the dead-letter topic, such as "0:12"."""
     task: str | None
-    """The id that it had as a task."""
+    """The id of the original task."""
     topic: str | None
-    """Where that was."""
+    """The topic of the original task."""
     group: str | None
     attempts: int | None
     reason: str | None
     timestamp_ms: int
-    """When the task was put."""
+    """When the task was added, in milliseconds since the epoch."""
     key: bytes | None
     value: bytes | None
     headers: Headers
 
 
 class LetterOutcome(msgspec.Struct, frozen=True):
-    """What has become of a dead letter that was to be retried or removed."""
+    """The outcome of retrying or removing one dead letter."""
 
     letter: str
-    """Its id."""
+    """The id of the dead letter."""
     task: str | None = None
-    """The id of the new task, if it was retried."""
+    """The id of the new task, if the dead letter was retried."""
     refusal: str | None = None
-    """Why nothing was done; None: it was done."""
+    """Why the dead letter could not be retried or removed, or None on success."""
 
 
 class DeadLetterAdmin:
-    """The dead letters of one queue.
+    """Manages the dead letters of one queue.
 
     Args:
         cluster: the client on whose event loop this runs.
-        topic: the queue's.
-        source: the topic of its dead letters; None: the usual one.
+        topic: the queue's topic.
+        source: the dead-letter topic, or None for the queue's default one.
     """
 
     def __init__(self, cluster: ClusterClient, topic: str, source: str | None) -> None:
@@ -116,10 +121,10 @@ class DeadLetterAdmin:
         self._group = revive_group(topic)
         self._revived_below: dict[int, int] = {}
 
-    # -- looking ---------------------------------------------------------------------------------------------
+    # -- listing ---------------------------------------------------------------------------------------------
 
     async def some(self, limit: int, after: str | None) -> list[DeadLetter]:
-        """See :meth:`raftlog.Log.dead_letters`."""
+        """Return up to ``limit`` dead letters. See :meth:`raftlog.Log.dead_letters`."""
         check_count(limit, "limit")
         found: list[DeadLetter] = []
         async with aclosing(self._pages(await self._partitions(), after)) as pages:
@@ -130,22 +135,25 @@ class DeadLetterAdmin:
         return found
 
     async def one(self, letter_id: str) -> DeadLetter:
-        """See :meth:`raftlog.Log.describe_dead_letter`."""
+        """Return the dead letter with this id. See :meth:`raftlog.Log.describe_dead_letter`."""
         found = await self._find(await self._partitions(), _parse(letter_id))
         if found is None:
             raise UnknownTask(f"{letter_id} of {self.source!r}: {_NOT_DEAD}")
         return _describe(found)
 
     async def of_task(self, task: TaskId, group: str, record: Record | None) -> DeadLetter | None:
-        """The letter that a task has become; None: it is not among those that are dead. ``record``: the
-        task's, if it is still there."""
+        """Return the dead letter of a task, or None if it has none or it was retried or removed.
+
+        ``record`` is the task's record, or None if that no longer exists.
+        """
         put_ms = task.time_ms - _CLOCKS_MS if record is None else record.timestamp_ms
         wanted = self._topic, group, task.partition, task.offset
         async with aclosing(self._pages(await self._partitions(), None)) as pages:
             async for _, page in pages:
                 for letter, _ in page.unfinished:
                     why = why_dead(letter)
-                    # a deleted topic of this name had the same offsets
+                    # Compare timestamps too, because a deleted topic with the same name used the same
+                    # offsets.
                     if (why.get("topic"), why.get("group"), *(_place(why) or ())) == wanted and (
                         letter.timestamp_ms >= put_ms
                     ):
@@ -153,7 +161,9 @@ class DeadLetterAdmin:
         return None
 
     async def _partitions(self) -> list[QueuePartition]:
-        """Those of the letters. Their topic is created with the first one."""
+        """Return the partitions of the dead-letter topic. The list may be empty, because that topic is only
+        created with the first dead letter.
+        """
         await present_topic(self._cluster, self._topic)
         if not (self._is_named or await exists(self._cluster, self.source)):
             return []
@@ -180,10 +190,12 @@ class DeadLetterAdmin:
         letter = await record_at(self._cluster, partitions[index].view, offset)
         return letter if letter is not None and await partitions[index].unfinished([letter]) else None
 
-    # -- changing --------------------------------------------------------------------------------------------
+    # -- retrying and removing -------------------------------------------------------------------------------
 
     async def finish(self, letters: Letters, *, retry: bool) -> list[LetterOutcome]:
-        """See :meth:`raftlog.Log.retry_dead_letters` and :meth:`raftlog.Log.remove_dead_letters`."""
+        """Retry or remove dead letters. See :meth:`raftlog.Log.retry_dead_letters` and
+        :meth:`raftlog.Log.remove_dead_letters`.
+        """
         is_all = isinstance(letters, str) and letters == "all"
         if not is_all and (isinstance(letters, str) or not isinstance(letters, Iterable)):
             raise ConfigError(f"letters={letters!r} is neither 'all' nor a list of ids")
@@ -203,12 +215,16 @@ class DeadLetterAdmin:
                     outcomes += await self._end(
                         producer, partition, [each for each, _ in page.unfinished], retry
                     )
-                    await self._settle(partition, page.no_records)  # else each would leave a gap
+                    # Finish offsets without records too, or each would leave a gap among the finished
+                    # offsets.
+                    await self._settle(partition, page.no_records)
         return outcomes
 
     async def _open(self, partitions: Sequence[QueuePartition]) -> None:
-        """Make sure that the letters are a queue, which keeps none from retention. It takes over what the
-        consumer group says, whose offsets expire."""
+        """Make sure that the dead-letter topic has a queue, which does not hold back retention.
+
+        Also copy the progress of the legacy consumer group into that queue, because committed offsets expire.
+        """
         for partition in partitions:
             view = partition.view
             await partition.open()
@@ -231,13 +247,15 @@ class DeadLetterAdmin:
         try:
             yield producer
         finally:
-            with suppress(RaftlogError):  # nothing is open, or its timeout ends it
+            with suppress(RaftlogError):  # either no transaction is open, or it will time out
                 await producer.close(_CLOSE_S)
 
     async def _end(
         self, producer: Producer, partition: QueuePartition, letters: list[Record], retry: bool
     ) -> list[LetterOutcome]:
-        """Finish these letters together. Those that others finish first have no outcome."""
+        """Retry or remove these dead letters together. Omit the outcome of any that another caller finishes
+        first.
+        """
         clock = asyncio.get_running_loop().time
         deadline, failures = clock() + _PATIENCE_S, 0
         refused: list[LetterOutcome] = []
@@ -261,8 +279,10 @@ class DeadLetterAdmin:
     async def _commit(
         self, producer: Producer, partition: QueuePartition, letters: Sequence[Record], retry: bool
     ) -> list[LetterOutcome]:
-        """One transaction. If some letters cannot become tasks, it is aborted, and only these have
-        outcomes."""
+        """Retry or remove these dead letters in one transaction.
+
+        If some cannot be turned back into tasks, abort the transaction and return outcomes only for those.
+        """
         view = partition.view
         owner = TaskOwner(view.topic, view.topic_id, self._group, NO_WORKER)
         tasks = {view.index: FinishedTasks(Runs.of(each.offset for each in letters).packed(), -1)}
@@ -271,7 +291,8 @@ class DeadLetterAdmin:
         txn = producer.transaction()
         try:
             async with txn:
-                # first, so that nothing is written for letters that others have
+                # Claim the dead letters first, so that no task is written for one that another caller has
+                # claimed.
                 await producer._manager.finish_tasks(owner, tasks, lambda: None)
                 for letter in letters if retry else ():
                     letter_id = _id(letter.partition, letter.offset)
@@ -292,10 +313,11 @@ class DeadLetterAdmin:
         return [LetterOutcome(name, id_of_put(await each)) for name, each in deliveries.items()]
 
     async def _task_of(self, letter: Record) -> Output:
-        """The task that a letter has been. One that was too large only says where that is.
+        """Rebuild the task from its dead letter. If the task was too large to copy, read it from its original
+        topic.
 
         Raises:
-            UnknownTask: it is not there any more.
+            UnknownTask: the original record no longer exists.
         """
         why = why_dead(letter)
         if "left_out" not in why:
@@ -322,7 +344,9 @@ def _parse(letter_id: object) -> tuple[int, int]:
 
 
 def _place(why: dict[str, str]) -> tuple[int, int] | None:
-    """Partition and offset of the record that has become a letter."""
+    """Return the partition and offset of a dead letter's original record, or None if the headers lack
+    them.
+    """
     found = _ID.fullmatch(f"{why.get('partition')}:{why.get('offset')}")
     return None if found is None else (int(found[1]), int(found[2]))
 

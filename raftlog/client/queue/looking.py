@@ -1,5 +1,6 @@
-"""Looks at the tasks of a queue without taking them: reads their records, and asks the leader what has become
-of each."""
+"""Browses the tasks of a queue without taking them, by reading their records and asking the leader for their
+states.
+"""
 
 from __future__ import annotations
 
@@ -34,16 +35,18 @@ _READ_BYTES: Final = 1 << 20
 
 
 class Page(NamedTuple):
-    """A piece of a partition."""
+    """The unfinished tasks in one range of a partition's offsets."""
 
     unfinished: list[tuple[Record, TaskRow | None]]
-    """The row is None if the partition has no such queue yet."""
+    """Each task's record and its state. The state is None if the queue does not exist in the partition
+    yet.
+    """
     no_records: Runs
-    """Markers of transactions, what these have aborted, and what compaction has removed."""
+    """Offsets without a visible record: transaction markers, aborted records and compacted records."""
 
 
 async def present_topic(cluster: ClusterClient, name: str) -> TopicView:
-    """The topic that has this name now, with all of its partitions.
+    """Refresh the metadata and return the topic that currently has this name, with all of its partitions.
 
     Raises:
         UnknownTopic, InvalidTopic, ConnectionLost, RequestTimeout.
@@ -56,7 +59,7 @@ async def present_topic(cluster: ClusterClient, name: str) -> TopicView:
 
 
 async def record_at(cluster: ClusterClient, view: PartitionView, offset: int) -> Record | None:
-    """The committed record at this offset; None: there is none, or not any more."""
+    """Return the committed record at this offset, or None if there is none."""
     try:
         records, _ = await _read(cluster, view, offset, 1)
     except OffsetOutOfRange:
@@ -67,8 +70,10 @@ async def record_at(cluster: ClusterClient, view: PartitionView, offset: int) ->
 async def _read(
     cluster: ClusterClient, view: PartitionView, offset: int, bytes_max: int
 ) -> tuple[list[Record], int]:
-    """Committed records from this offset on, and where to go on. Unlike a consumer, this raises if the
-    brokers are away."""
+    """Return committed records starting at this offset, and the next offset to read.
+
+    Unlike a consumer, this function raises if the brokers are unreachable.
+    """
     frames, aborted = await OffsetFinder(cluster).read_at(view, offset, bytes_max)
     records: list[Record] = []
     end = offset
@@ -88,7 +93,9 @@ async def _read(
 
 
 def id_of(record: Record, place: tuple[int, int] | None = None) -> str:
-    """The id that ``put`` has returned for a task; ``place``: where it was, if this is its dead letter."""
+    """Return the id that ``put`` returned for a task. If ``record`` is the task's dead letter, pass the
+    original partition and offset as ``place``.
+    """
     own = dict(record.headers).get(ID_HEADER)
     if own:
         return own.decode(errors="replace")
@@ -96,12 +103,12 @@ def id_of(record: Record, place: tuple[int, int] | None = None) -> str:
 
 
 class QueuePartition:
-    """A queue in one partition, from outside.
+    """Lets a client that is not a worker inspect a queue in one partition.
 
     Args:
-        cluster: the client.
+        cluster: the cluster client.
         view: the partition.
-        group: of the queue.
+        group: the queue's group.
     """
 
     def __init__(self, cluster: ClusterClient, view: PartitionView, group: str) -> None:
@@ -110,12 +117,14 @@ class QueuePartition:
         self._group = group
 
     async def open(self) -> None:
-        """Make sure that there is such a queue. A new one keeps no records from retention."""
+        """Create the queue in this partition if it does not exist. A queue created here does not hold back
+        retention.
+        """
         request = AlterQueueRequest(self.view.topic_id, self.view.index, self._group, OPEN, keeps=False)
         await self._cluster.call_leader(self.view, request, timeout=CALL_TIMEOUT_S)
 
     async def rows(self, offsets: Sequence[int]) -> dict[int, TaskRow]:
-        """What the leader knows of these tasks; nothing if there is no such queue."""
+        """Return the states of these tasks by offset, or an empty dict if the queue does not exist."""
         return {row.offset: row for row in (await self._ask(offsets)).tasks}
 
     async def _ask(self, offsets: Sequence[int]) -> DescribeQueuesResponse:
@@ -126,13 +135,16 @@ class QueuePartition:
             if answer.queues:
                 return answer
             asked = view.leader, view.term
-            # A broker that does not lead knows no queue either. It refuses this, and names the leader.
+            # A broker that is no longer the leader also reports no queue. To detect that, send a request that
+            # it rejects with the name of the current leader.
             await OffsetFinder(self._cluster).find(view, OFFSET_LATEST)
             if (view.leader, view.term) == asked:
                 return (await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S))[0]
 
     async def pages(self, start: int = 0) -> AsyncGenerator[Page]:
-        """The tasks from this offset on that are committed now, in their order."""
+        """Yield the unfinished tasks in offset order, from ``start`` to the current committed end of the
+        partition.
+        """
         finder = OffsetFinder(self._cluster)
         first, end = (
             await finder.find(self.view, OFFSET_EARLIEST),
@@ -142,7 +154,7 @@ class QueuePartition:
         while offset < end:
             try:
                 records, next_offset = await _read(self._cluster, self.view, offset, _READ_BYTES)
-            except OffsetOutOfRange:  # retention was faster
+            except OffsetOutOfRange:  # retention deleted these records meanwhile
                 records, next_offset = [], await finder.find(self.view, OFFSET_EARLIEST)
             if next_offset <= offset:
                 return
@@ -156,7 +168,7 @@ class QueuePartition:
                 offset = until
 
     async def unfinished(self, records: Sequence[Record]) -> list[tuple[Record, TaskRow | None]]:
-        """Those of these tasks that are not finished."""
+        """Return the records whose tasks are unfinished, each with its state."""
         rows = await self.rows([each.offset for each in records]) if records else {}
         found = ((each, rows.get(each.offset)) for each in records)
         return [(record, row) for record, row in found if row is None or row.state != FINISHED]

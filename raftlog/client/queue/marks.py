@@ -1,9 +1,10 @@
-"""Says from a taker's own thread which task of its chunk it begins, and which ones are done.
+"""Sends *marks*: messages, written directly by a receiver's thread, that say which task it is starting and
+which tasks are done.
 
-The loop says both, too, but for many tasks at once and some milliseconds later. If the process hangs in
-between, because it is paused or a library keeps the interpreter, the loop never does. So a mark is handed to
-the kernel before each task of a chunk, on a connection of its own to the task's leader. That leader then
-knows exactly which tasks to give to others.
+The event loop reports the same facts, but in batches and a few milliseconds later. If the process hangs in
+between, because it is paused or a library holds the GIL, that report is never sent. A mark is therefore
+written to the kernel before each task of a chunk starts, on a dedicated connection to the task's leader. The
+leader then knows exactly which tasks to redeliver.
 """
 
 from __future__ import annotations
@@ -27,23 +28,27 @@ from raftlog.net.rpc_queues import NO_TASK, TaskMarks
 log = logging.getLogger("raftlog.client")
 
 _LOOK_S: Final = 0.2
-"""A marked task that runs for so long is also reported by the loop: a mark may be lost with its
-connection."""
+"""Interval at which the event loop also reports started tasks that are still running, because a start
+notification (mark) is lost if its connection breaks.
+"""
 _REDIAL_S: Final = 10.0
 
 
 class Marks:
-    """Those of one worker. Everything runs on the event loop, if nothing else is said.
+    """Sends one worker's start and completion notifications (marks) directly from the threads that process
+    tasks.
+
+    Methods run on the event loop unless stated otherwise.
 
     Args:
-        cluster: the client.
-        topic, group: of the queue.
-        worker: its id.
-        report: tells leaders in a request that tasks have begun.
-        is_held: whether the end of a task is still to be committed.
+        cluster: the cluster client.
+        topic, group: identify the queue.
+        worker: the worker's id.
+        report: tells the leaders, in a regular request, that tasks have started.
+        is_held: returns whether a task's outcome has yet to be committed.
 
     Attributes:
-        done: tasks that are done, and have no result. Any thread adds them while :attr:`is_used`.
+        done: tasks that finished without a result. Any thread may append to it while :attr:`is_used` is true.
     """
 
     def __init__(
@@ -71,7 +76,9 @@ class Marks:
         self._timer: asyncio.TimerHandle | None = None
 
     def can_mark(self, partition: int) -> bool | None:
-        """Whether tasks of this partition can be marked now. None: soon, the connection is being opened."""
+        """Return whether start notifications (marks) can be sent to this partition's leader now, or None if
+        the connection is still being opened.
+        """
         can_dial = self._cluster.connections.can_dial_directly
         leader = self._cluster.route(self._topic.partitions[partition]) if can_dial else None
         if leader is None:
@@ -105,8 +112,11 @@ class Marks:
             self._loop.call_later(_REDIAL_S, self._dials.pop, broker, None)
 
     def begin(self, task: Task) -> bool:
-        """The calling thread is about to begin a task. False: it must not, because its leader cannot be told,
-        or may have given it to another worker by now."""
+        """Notify the leader, from the calling thread, that a task is about to start.
+
+        Return False if the task must not start, because the leader cannot be notified or may already have
+        redelivered it.
+        """
         connections = self._of_partition
         own = None
         if task._safe_until < math.inf:
@@ -115,7 +125,7 @@ class Marks:
                 return False
         done: dict[RpcConnection | None, list[tuple[int, int]]] = {}
         for each in _drain(self.done):
-            if not each.is_lost:  # else its offset may be another task's by now
+            if not each.is_lost:  # the offset of a lost task may belong to another task by now
                 done.setdefault(connections.get(each.partition), []).append((each.partition, each.offset))
         for connection, tasks in done.items():
             if connection is not None and connection is not own:
@@ -126,14 +136,16 @@ class Marks:
         return own.send_directly(self._message(task.partition, task.offset, done.get(own, ())))
 
     def _look(self) -> None:
-        """The loop runs, so it reports what has not ended. Ends that are committed need no mark."""
+        """Report the started tasks that are still running, and drop the completion marks of tasks whose
+        outcome is already committed. Runs periodically on the event loop.
+        """
         running = [task for task in _drain(self._begun) if not (task.is_over or task.is_lost)]
         self._report(running)
         self.done.extend([task for task in _drain(self.done) if self._is_held(task)])
         self._timer = self._loop.call_later(_LOOK_S, self._look)
 
     def rest(self) -> None:
-        """No taker has a chunk, and no task is left."""
+        """Stop the timer and clear all state, because the worker holds no tasks."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer, self.is_used = None, False
@@ -141,7 +153,7 @@ class Marks:
         self.done.clear()
 
     def close(self) -> None:
-        """Say no more."""
+        """Stop sending notifications and close the connections."""
         self.rest()
         self._of_partition.clear()
         for dial in self._dials.values():
@@ -151,7 +163,7 @@ class Marks:
 
 
 def _drain(tasks: deque[Task]) -> Iterator[Task]:
-    """Take all out, while other threads may do the same."""
+    """Pop and yield all tasks. Other threads may drain the same deque concurrently."""
     with suppress(IndexError):
         while tasks:
             yield tasks.popleft()

@@ -1,11 +1,12 @@
-"""Keeps a loop from taking the whole queue for a pool of threads, as this one would::
+"""Keeps a loop like this one from moving the entire queue into a thread pool's backlog::
 
     for task in queue:
         pool.submit(handle, task)
 
-Its tasks are *open*: it has got them, and nobody has ended them. Those that no other thread has entered with
-``with task`` are the pool's backlog, and that is limited. But a program may also collect thousands of tasks
-before it ends any. Then nobody works on any of them, and the limit rises until the program has enough.
+A task is *open* if the loop has received it but it has not been settled. Open tasks that no other thread has
+entered with ``with task`` form the pool's backlog, whose size is limited. However, a program may also collect
+thousands of tasks before it settles any. In that case no thread is working on them, and the limit grows until
+the program has enough.
 """
 
 from __future__ import annotations
@@ -18,19 +19,21 @@ from raftlog.client.queue.task import Task
 
 BACKLOG_MIN: Final = 16
 LOOK_S: Final = 0.02
-"""How often a loop that has to wait looks whether it may go on."""
+"""How often to check whether a loop that reached its backlog limit may receive tasks again."""
 _SLOW_S: Final = 0.2
-"""If it has to wait for so long, the backlog is too large."""
+"""If a loop has been blocked by its backlog limit for this long, the backlog is too large and the limit is
+halved.
+"""
 _ONE_S: Final = 1.0
-"""If it has to wait for so long for a single task, the limit rises."""
+"""If a loop has been blocked for this long while only one task is running, its backlog limit is doubled."""
 
 
 class OpenTasks:
-    """Those of one loop.
+    """Tracks the unsettled tasks of one ``for task in queue`` loop, and limits how many more it receives.
 
     Attributes:
-        limit: of the backlog.
-        is_used: the loop has come back for tasks before the last ones had ended.
+        limit: the maximum number of tasks that were received but are not running yet.
+        is_used: whether the loop has ever asked for more tasks before settling the previous ones.
     """
 
     __slots__ = ("_tasks", "_waits_since", "is_used", "limit")
@@ -42,12 +45,14 @@ class OpenTasks:
         self._waits_since: float | None = None
 
     def add(self, tasks: Iterable[Task]) -> None:
-        """The loop has got these, and wants more."""
+        """Record the tasks that the loop has not settled by the time it asks for more."""
         self._tasks += [ref(task) for task in tasks if not (task.is_over or task.is_lost)]
         self.is_used |= bool(self._tasks)
 
     def room(self, loop: int, now: float) -> int:
-        """How many more tasks it may get. ``loop``: the thread or asyncio task in which it runs."""
+        """Return how many more tasks the loop may receive. ``loop`` identifies the thread or asyncio task
+        that runs the loop.
+        """
         if len(self._tasks) < self.limit:
             return self.limit - len(self._tasks)
         tasks = [task for each in self._tasks if (task := each()) and not (task.is_over or task.is_lost)]
@@ -55,8 +60,11 @@ class OpenTasks:
         running = sum(task._entered_by not in (0, loop) for task in tasks)
         backlog, since = len(tasks) - running, self._waits_since
         if since is not None and now - since >= LOOK_S / 2 and not (running and backlog):
-            self.limit = 2 * max(self.limit, backlog)  # it collects them, or the pool has run dry
-        elif running == 1:  # a collector may have handed one on, and a pool of one thread is rare
+            # Either the program is collecting tasks, or the pool has run out of work.
+            self.limit = 2 * max(self.limit, backlog)
+        # Single-thread pools are rare, so this is probably a program that collects tasks and has passed one
+        # on.
+        elif running == 1:
             if since is not None and now - since >= _ONE_S:
                 self.limit = 2 * max(self.limit, backlog)
         elif since is not None and now - since >= _SLOW_S:

@@ -1,8 +1,8 @@
-"""Says how tasks ended: to the leaders of their partitions, or in transactions.
+"""Reports task outcomes to the brokers, either as acknowledgements or in transactions.
 
-The end of a task goes to the leader of its partition, together with all that ended within a few milliseconds,
-and a small result with it. What writes more, a large result or a dead letter, is a transaction, so that both
-appear together or not at all.
+An acknowledgement goes to the leader of the task's partition, batched with other outcomes from the same few
+milliseconds, and can carry a small result. Large results and dead letters are written in a transaction
+instead, so that the outcome and the written records appear together or not at all.
 """
 
 from __future__ import annotations
@@ -44,38 +44,43 @@ from raftlog.record.runs import Runs
 log = logging.getLogger("raftlog.client")
 
 COLLECT_S: Final = 0.02
-"""How long ends of tasks are collected while the worker has more to do. Each request costs as much as dozens
-of tasks."""
+"""How long task outcomes are batched while the worker has other tasks to process. One request costs as much
+as dozens of tasks.
+"""
 ORDERED_COLLECT_S: Final = 0.005
-"""The same if other tasks wait for the end of these, because they have the same key."""
+"""The shorter batching interval for queues ordered by key, where later tasks wait for the acknowledgement."""
 RANGES_MAX: Final = 5_000
-"""A leader is told of so many ranges of a partition at a time, and of so many returned tasks: its loop does
-nothing else meanwhile."""
+"""Maximum number of offset ranges, and of returned tasks, that one request carries per partition. The
+leader's event loop is blocked while it processes them.
+"""
 SMALL_RESULT_BYTES: Final = 64 << 10
-"""A result of this size travels with the end of its task. Every replica of both topics writes it, and those
-of the task's keep it in memory for a second."""
+"""Results up to this size are sent with the task's acknowledgement. The replicas of both the task topic and
+the result topic write them, and the former also keep them in memory for a second.
+"""
 TRANSACTION_TIMEOUT_MS: Final = 15_000
 _REQUEST_TIMEOUT_S: Final = 10.0
 _CLOSE_S: Final = 5.0
 _BYTES_MAX: Final = 1 << 20
-"""A transaction or a request with so many bytes takes no further tasks."""
+"""No more tasks are added to a transaction or request once it has reached this size."""
 _TASKS_MAX: Final = 1_000
 
 
 @dataclass(slots=True)
 class _Ended:
-    """What a leader is to be told of one partition."""
+    """The task outcomes that have yet to be sent to the leader of one partition."""
 
     done: Runs = field(default_factory=Runs)
     returned: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """Offset -> (how often it has failed, milliseconds until it may be given out)."""
+    """Maps each returned task's offset to (failed attempts, milliseconds until it may be redelivered)."""
     given: dict[int, object] = field(default_factory=dict)
-    """Offset -> what the worker had when it returned the task. It may get the task again before it hears that
-    this was noted."""
+    """Maps each returned task's offset to its entry in ``Worker.held`` at the time it was returned. This
+    identifies the delivery, since the task may be redelivered to this worker before the leader confirms the
+    return.
+    """
     newest: tuple[int, int] = (-1, -1)
-    """(offset, term) of the newest of them."""
+    """The (offset, term) of the task with the highest offset."""
     results: dict[Task, bytes] = field(default_factory=dict)
-    """Further tasks that are done, with their results."""
+    """Tasks that finished with a result, mapped to that result. They are not included in ``done``."""
 
     @property
     def result_bytes(self) -> int:
@@ -91,8 +96,10 @@ class _Ended:
         self.newest = max(self.newest, (offset, term))
 
     def split(self, term_of: Callable[[int], int]) -> _Ended | None:
-        """Leave only as much here as a leader takes in at a time; returns the rest. ``term_of`` gives a
-        record's term."""
+        """Keep only as many outcomes as fit in one request, and return the rest, or None if all fit.
+
+        ``term_of`` returns the Raft term of the record at an offset.
+        """
         sizes = accumulate(map(len, islice(self.results.values(), _TASKS_MAX)))
         later = list(self.results)[sum(size <= _BYTES_MAX for size in sizes) :]
         if len(self.done) <= RANGES_MAX and len(self.returned) <= RANGES_MAX and not later:
@@ -108,7 +115,7 @@ class _Ended:
         return rest
 
     def merge(self, earlier: _Ended) -> None:
-        """Tell again what was told before this."""
+        """Merge in the outcomes of an earlier request that failed, so that they are sent again."""
         self.done.update(earlier.done)
         self.returned = {**earlier.returned, **self.returned}
         self.given = {**earlier.given, **self.given}
@@ -117,28 +124,28 @@ class _Ended:
 
 
 class EndingTasks(Protocol):
-    """The queue whose tasks end."""
+    """The callbacks that :class:`Acknowledgements` needs from the queue."""
 
     def collect(self) -> None:
-        """Pass on what has ended. Called before the leaders are told."""
+        """Process the pending task outcomes. Called just before they are sent to the leaders."""
 
     def result_taken(self, task: Task) -> None:
-        """A leader has answered for a task with a result."""
+        """Called when the leader has responded to an acknowledgement that carried this task's result."""
 
     def result_refused(self, task: Task, value: bytes) -> None:
-        """It does not take that result, so the task has not ended."""
+        """Called when the leader has rejected this task's result, which leaves the task unfinished."""
 
 
 class Acknowledgements:
-    """Ends tasks without a transaction.
+    """Batches task outcomes and sends them to the partition leaders, without a transaction.
 
     Args:
-        cluster: the client.
-        topic: of the tasks.
-        group: of the queue.
-        worker: who has them.
-        queue: whose tasks they are.
-        collect_s: how long ends are collected while the worker has more to do.
+        cluster: the cluster client.
+        topic: the topic that holds the tasks.
+        group: the queue's group.
+        worker: the worker that holds the tasks.
+        queue: the queue that the tasks belong to.
+        collect_s: how long outcomes are batched while the worker has other tasks to process.
     """
 
     def __init__(
@@ -161,26 +168,28 @@ class Acknowledgements:
         self._in_flight: set[int] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._is_urgent = False
-        """Whether the timer ends at once, because somebody waits for tasks."""
+        """Whether the send timer was set to fire immediately, because a receiver is waiting for tasks."""
         self._failures = 0
         self._idle: list[asyncio.Future[None]] = []
 
     def done(self, partition: int, tasks: Runs, newest_term: int) -> None:
-        """These tasks are finished."""
+        """Queue an acknowledgement for these finished tasks."""
         ended = self._ended.setdefault(partition, _Ended())
         ended.done.update(tasks)
         ended.note(tasks.end - 1, newest_term)
         self.send_soon()
 
     def done_with(self, task: Task, result: bytes) -> None:
-        """This task is finished, and has a small result."""
+        """Queue an acknowledgement for a finished task, together with its small result."""
         ended = self._ended.setdefault(task.partition, _Ended())
         ended.results[task] = result
         ended.note(task.offset, task._term)
         self.send_soon()
 
     def returned(self, task: Held, failed: int, delay_ms: int) -> None:
-        """Others may have this task after the delay. ``failed``: how often it has failed by now."""
+        """Return a task to the queue, for redelivery after ``delay_ms``. ``failed`` is its total number of
+        failed attempts.
+        """
         ended = self._ended.setdefault(task.partition, _Ended())
         ended.returned[task.offset] = failed, delay_ms
         given = self._worker.held.get(task.partition, {}).get(task.offset)
@@ -189,7 +198,7 @@ class Acknowledgements:
         self.send_soon()
 
     def send_soon(self) -> None:
-        """Tell the leaders when enough has come together, or at once if somebody waits for tasks."""
+        """Schedule a send after the batching interval, or immediately if a receiver is waiting for tasks."""
         is_urgent = self._worker.is_awaited
         if self._timer is not None:
             if self._is_urgent or not is_urgent:
@@ -199,12 +208,14 @@ class Acknowledgements:
         self._timer = self._loop.call_later(0.0 if is_urgent else self._collect_s, self.send)
 
     def send_if_awaited(self) -> None:
-        """Somebody may wait for tasks by now: nothing will come together with what has ended."""
+        """Send the pending outcomes immediately if a receiver is now waiting, since no more would join the
+        batch.
+        """
         if self._ended:
             self.send_soon()
 
     def send(self) -> None:
-        """Tell the leaders now."""
+        """Send the pending outcomes to the leaders now."""
         self._queue.collect()
         if self._timer is not None:
             self._timer.cancel()
@@ -236,7 +247,9 @@ class Acknowledgements:
             self._tell(connection, part)
 
     def _term_of(self, partition: int, offset: int) -> int:
-        """The term of a task's record; -1: unknown, and nobody asks whether the log has it still."""
+        """Return the Raft term of a task's record, or -1 if it is unknown. With -1, the leader does not
+        verify that its log still has the record.
+        """
         held = self._worker.held.get(partition, {}).get(offset)
         return -1 if held is None else held[0]
 
@@ -318,10 +331,14 @@ class Acknowledgements:
                 given_back.pop((partition, offset), None)
 
     def _refused(self, connection: RpcConnection, partition: int, ended: _Ended, error: RaftlogError) -> bool:
-        """Tell a leader again, if that may help. What the first one has noted already, is a success."""
+        """Handle rejected outcomes, and return True if they were queued to be sent again.
+
+        Resending is safe: an outcome that the previous leader already recorded counts as a success.
+        """
         if isinstance(error, NotLeader | UnknownReplica):
             self._cluster.note_refusal(self._topic.partitions[partition], connection, error)
-        if not error.retriable and ended.results:  # a transaction finds out which of them is wrong, and why
+        # Retry the results in a transaction, which finds out which one is invalid and why.
+        if not error.retriable and ended.results:
             results, ended.results = ended.results, {}
             for task, result in results.items():
                 self._queue.result_refused(task, result)
@@ -338,7 +355,7 @@ class Acknowledgements:
         return True
 
     def _give_up(self, partition: int, ended: _Ended, error: RaftlogError) -> None:
-        if not isinstance(error, Closed):  # who closes it has been told
+        if not isinstance(error, Closed):  # the caller of close() has already been warned
             log.error("tasks of %s[%d] ended, and cannot be finished: %s", self._topic.name, partition, error)
         self._forget_given_back(partition, ended)
         for task in ended.results:
@@ -357,7 +374,7 @@ class Acknowledgements:
                     each.set_result(None)
 
     async def flush(self) -> None:
-        """Wait until all leaders know what was said before."""
+        """Wait until the leaders have responded to all outcomes queued so far."""
         if self._ended:
             self.send()
         if self._ended or self._in_flight:
@@ -368,15 +385,15 @@ class Acknowledgements:
 
 @dataclass(slots=True, eq=False)
 class Written:
-    """Tasks that end together with what they write.
+    """Tasks that must be finished in the same transaction that writes their outputs.
 
     Args:
-        tasks: partition -> offsets.
-        newest_term: of the newest record of each partition.
-        outputs: what is written.
-        refit: returns other outputs, if these can never be written.
-        ended: called with None when all of it is committed, or with the reason if it never will be. The error
-            is TaskLost if others have a task.
+        tasks: maps each partition to the offsets of the tasks.
+        newest_term: maps each partition to the Raft term of its newest task record.
+        outputs: the records to write.
+        refit: returns replacement outputs if these are permanently rejected.
+        ended: called with None once everything is committed, or with the error if it never will be. The error
+            is TaskLost if another worker holds one of the tasks.
     """
 
     tasks: dict[int, Runs]
@@ -387,18 +404,19 @@ class Written:
 
     @property
     def size(self) -> int:
-        """Bytes of the values."""
+        """The total size of the output values, in bytes."""
         return sum(len(each.value or b"") for each in self.outputs)
 
 
 class TransactionalEnds:
-    """Ends tasks in transactions, one after another. Each has what came during the one before.
+    """Finishes tasks in consecutive transactions. Each transaction includes the tasks that were added while
+    the previous one ran.
 
     Args:
-        cluster: the client.
-        owner: whoever has the tasks.
+        cluster: the cluster client.
+        owner: the worker that holds the tasks.
         name: the transactional id.
-        topics: creates topics of dead letters.
+        topics: creates dead-letter topics.
     """
 
     def __init__(self, cluster: ClusterClient, owner: TaskOwner, name: str, topics: DeadLetterTopics) -> None:
@@ -412,7 +430,7 @@ class TransactionalEnds:
         self._is_stopped = False
 
     def add(self, written: Written) -> None:
-        """End these tasks soon."""
+        """Queue tasks and their outputs for the next transaction."""
         self._waiting.append(written)
         self._start()
 
@@ -423,24 +441,24 @@ class TransactionalEnds:
                 self._cluster.if_cut_off(self._running, self._start)
 
     async def flush(self) -> None:
-        """Wait until all that was added is committed or refused."""
+        """Wait until everything added so far is committed or rejected."""
         while self._running is not None:
             await asyncio.wait([self._running])
 
     async def close(self) -> None:
-        """Give the transactional id up."""
+        """Close the transactional producer."""
         producer, self._producer = self._producer, None
         if producer is not None:
-            with suppress(RaftlogError):  # nothing is open, or its timeout ends it
+            with suppress(RaftlogError):  # either no transaction is open, or it will time out
                 await producer.close(_CLOSE_S)
 
     async def finish(self) -> None:
-        """End for good, when all that was added is committed or refused."""
+        """Wait until everything added so far is committed or rejected, then close the producer."""
         await self.flush()
         await self.close()
 
     async def stop(self) -> None:
-        """End for good. What is not committed by now is given up."""
+        """Shut down immediately, abandoning anything that is not committed yet."""
         self._is_stopped = True
         if self._running is not None:
             self._running.cancel()
@@ -453,7 +471,8 @@ class TransactionalEnds:
                 batch = self._next_batch()
                 try:
                     await self._write(batch)
-                except asyncio.CancelledError:  # the loop ends: the next run writes them
+                # the event loop is shutting down; the next run writes this batch
+                except asyncio.CancelledError:
                     self._waiting = batch + self._waiting
                     raise
                 except RaftlogError as error:
@@ -486,7 +505,9 @@ class TransactionalEnds:
         return batch
 
     async def _write(self, batch: list[Written]) -> None:
-        """Commit the batch in one transaction. What is refused for good leaves it."""
+        """Commit the batch in one transaction. Drop lost tasks from it, and replace outputs that are
+        permanently rejected.
+        """
         producer = self._producer
         if producer is None:
             config = ProducerConfig(
@@ -522,7 +543,7 @@ class TransactionalEnds:
 
 
 async def wait_for_outcome(txn: Transaction, group: str) -> None:
-    """Commit again until the outcome of the transaction is known."""
+    """Retry the commit until the outcome of the transaction is known."""
     while True:
         try:
             await txn.commit()
@@ -533,7 +554,7 @@ async def wait_for_outcome(txn: Transaction, group: str) -> None:
 
 
 async def _send(producer: Producer, batch: list[Written]) -> tuple[Written, RaftlogError] | None:
-    """Send all outputs. Returns the first one whose outputs can never be sent, and why."""
+    """Send all outputs. If one is permanently rejected, stop and return its entry and the error."""
     for each in batch:
         try:
             for output in each.outputs:
@@ -565,7 +586,9 @@ def _joined(batch: Iterable[Written]) -> dict[int, FinishedTasks]:
 
 
 def _lost_in(error: BaseException | None) -> tuple[int, Runs] | None:
-    """Partition and offsets of the tasks because of which a transaction has failed; None: there are none."""
+    """Return the partition and offsets of the lost tasks that caused this error, or None if it has another
+    cause.
+    """
     while error is not None:
         if isinstance(error, TaskLost) and "partition" in error.details:
             return error.details["partition"], Runs.unpack(error.details["offsets"])
@@ -574,7 +597,7 @@ def _lost_in(error: BaseException | None) -> tuple[int, Runs] | None:
 
 
 def _without(batch: list[Written], lost: tuple[int, Runs]) -> list[Written]:
-    """Those that have none of the lost tasks. The others are told."""
+    """Return the entries that contain none of the lost tasks, and fail the other entries with TaskLost."""
     partition, tasks = lost
     left = []
     for each in batch:
@@ -586,4 +609,4 @@ def _without(batch: list[Written], lost: tuple[int, Runs]) -> list[Written]:
 
 
 def _nothing(*_: Any) -> None:
-    """Nobody has to be told."""
+    """Do nothing. Used where a callback is required but not needed."""

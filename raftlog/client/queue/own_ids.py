@@ -1,8 +1,8 @@
-"""Tasks with an id of their caller's: each exists once, however often it is put.
+"""Tasks with caller-supplied ids. Each such task is written once, no matter how many times it is put.
 
-Such a task is the only batch of a producer whose id follows from the task's, so its partition takes it once.
-But it may be in another partition than it would get now, if the topic has got more or the key is another one.
-So all of them are asked first.
+The task is written as the only batch of an idempotent producer whose id is a hash of the task id, so its
+partition deduplicates it. However, an earlier copy may be in a different partition, if partitions were added
+or the key has changed. All partitions are therefore checked first.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _MADE_BY_PUT: Final = re.compile(r"[0-9]{1,9}-[0-9]{1,18}-[0-9]{13}")
 
 
 def may_be_own(given: Any) -> bool:
-    """Whether a caller may give a task this id."""
+    """Return whether this value is valid as a caller-supplied task id."""
     return (
         isinstance(given, str)
         and 0 < len(given) <= ID_CHARS_MAX
@@ -38,7 +38,7 @@ def may_be_own(given: Any) -> bool:
 
 
 async def find_own(cluster: ClusterClient, topic: TopicView, task_id: str) -> TaskId | None:
-    """Where the task with this id is; None: no partition knows one."""
+    """Return the location of the task with this caller-supplied id, or None if no partition has it."""
     for partition, answer in enumerate(await _ask_all(cluster, topic, task_id, confirms=True)):
         if answer.offset >= 0:
             return TaskId(partition, answer.offset, answer.time_ms)
@@ -48,12 +48,12 @@ async def find_own(cluster: ClusterClient, topic: TopicView, task_id: str) -> Ta
 async def put_once(
     cluster: ClusterClient, topic: TopicView, task_id: str, value: bytes | None, key: Any, headers: Headers
 ) -> None:
-    """Write a task, unless there is one of this id.
+    """Write a task, unless one with this id already exists.
 
     Raises:
-        ConfigError: it is no id, or the partition has no room for it.
-        InvalidRecord, RecordTooLarge: there is no new task.
-        RequestTimeout, ConnectionLost: there may be one.
+        ConfigError: the id is invalid, or the partition cannot track another id.
+        InvalidRecord, RecordTooLarge: the task was not written.
+        RequestTimeout, ConnectionLost: the task may or may not have been written.
     """
     if not may_be_own(task_id):
         raise ConfigError(

@@ -1,4 +1,7 @@
-"""Asks leaders what single tasks do. Thousands may wait for results, so their questions share requests."""
+"""Queries partition leaders for the states of individual tasks.
+
+Thousands of callers may be waiting for results at once, so their queries are batched into shared requests.
+"""
 
 from __future__ import annotations
 
@@ -15,25 +18,25 @@ from raftlog.errors import Closed, RaftlogError
 from raftlog.net.rpc_queues import DescribeQueuesRequest, DescribeQueuesResponse, TaskRow
 
 _QUESTIONS_MAX: Final = 5_000
-"""So many tasks are in one question to a leader."""
+"""Maximum number of tasks in one request to a leader."""
 
 
 class Questions:
-    """Those about the tasks of one group.
+    """Batches queries for the states of one queue's tasks.
 
     Args:
-        cluster: the client.
-        group: of the queue.
+        cluster: the cluster client.
+        group: the queue's group.
     """
 
     def __init__(self, cluster: ClusterClient, group: str) -> None:
         self._cluster = cluster
         self._group = group
         self._questions: dict[PartitionView, list[tuple[int, asyncio.Future[TaskRow]]]] = {}
-        """What is asked about tasks of a partition, while a request about others is under way."""
+        """The queries, per partition, that are waiting for the request in flight to complete."""
 
     async def ask(self, topic: TopicView, task: TaskId) -> TaskRow:
-        """Ask the leader for a task."""
+        """Return the state of a task, as reported by its partition's leader."""
         view = partition_of(topic, task.partition)
         asked: asyncio.Future[TaskRow] = asyncio.get_running_loop().create_future()
         if view not in self._questions:
@@ -46,7 +49,7 @@ class Questions:
         return row
 
     async def _ask_leader(self, view: PartitionView) -> None:
-        """Ask about all tasks of a partition that somebody asks for."""
+        """Send the pending queries for one partition in batches, until none are left."""
         now: list[tuple[int, asyncio.Future[TaskRow]]] = []
         try:
             while questions := self._questions[view]:
@@ -71,7 +74,7 @@ class Questions:
                 asked.set_exception(error)
 
     async def _describe_tasks(self, view: PartitionView, offsets: Sequence[int]) -> dict[int, TaskRow]:
-        """What the leader knows of these tasks; nothing if there is no queue."""
+        """Return the states of these tasks by offset, or an empty dict if the queue does not exist."""
         tasks = [(view.index, offset) for offset in offsets]
         request = DescribeQueuesRequest([view.topic_id], [self._group], tasks)
         deadline = asyncio.get_running_loop().time() + CALL_TIMEOUT_S

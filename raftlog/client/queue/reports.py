@@ -1,7 +1,8 @@
-"""Tells leaders which tasks a worker begins, and how far it has come with them.
+"""Reports to partition leaders which tasks a worker has started, and their progress.
 
-What a worker has not begun goes to others after three seconds, because its process may hang. So it says what
-it begins. It does not wait for the answer, unless it has had the tasks for so long that they may be gone.
+A leader redelivers tasks that a worker has not started within three seconds, because the worker's process may
+be hanging. The worker therefore reports each start. It does not wait for the response, unless it has held the
+tasks long enough that they may already have been redelivered.
 """
 
 from __future__ import annotations
@@ -20,22 +21,24 @@ from raftlog.net.rpc_queues import UNBEGUN_MS, ReportTasksRequest, ReportTasksRe
 from raftlog.record.runs import Runs
 
 SAFE_S: Final = UNBEGUN_MS / 3000
-"""Within this time after a leader has given out a task, a report reaches it soon enough."""
+"""A start report sent within this time after delivery reaches the leader before it redelivers the task."""
 _PROGRESS_S: Final = 0.2
-"""Progress is said no more often."""
+"""Minimum interval between progress reports."""
 
 Answered = Callable[[list[Task], Runs | None], None]
-"""Gets tasks of one partition, and those of their offsets that are not the worker's; None: nobody knows."""
+"""Callback for the response to a start report. It receives the reported tasks of one partition, and the
+offsets that the worker no longer holds, or None if the report failed.
+"""
 
 
 class Reports:
-    """Those of one worker.
+    """Sends one worker's task start reports and progress reports.
 
     Args:
-        cluster: the client.
-        topic, group: of the queue.
-        worker: its id.
-        limit_ms: its time limit.
+        cluster: the cluster client.
+        topic, group: identify the queue.
+        worker: the worker's id.
+        limit_ms: the worker's time limit per task, or 0 for no limit.
     """
 
     def __init__(
@@ -49,7 +52,9 @@ class Reports:
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self, tasks: Iterable[Task], answered: Answered) -> None:
-        """Report those of the tasks that their leaders would take back."""
+        """Report these tasks as started, so that their leaders do not redeliver them. Skip tasks that need no
+        report.
+        """
         by_partition: dict[int, list[Task]] = {}
         for task in tasks:
             if task._safe_until < math.inf:
@@ -68,7 +73,7 @@ class Reports:
             connection.ask(request, (), partial(_tell, answered, begun))
 
     def progress(self, task: Task) -> None:
-        """Say soon what the task has last noted."""
+        """Schedule a report of the task's latest progress."""
         if task._progress is not None:
             self._progress.setdefault(task.partition, {})[task.offset] = task._progress
             if self._timer is None:
@@ -78,14 +83,15 @@ class Reports:
         noted, self._progress = self._progress, {}
         for partition, tasks in noted.items():
             connection = self._cluster.route(self._topic.partitions[partition])
-            if connection is not None:  # else the next leader hears it when it hears of the task
+            # otherwise the progress is sent when the task is reported to the next leader
+            if connection is not None:
                 rows = [(offset, *each) for offset, each in tasks.items()]
                 connection.ask(self._request(partition, [], 0, rows), (), _ignore)
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(_PROGRESS_S, self._send_progress) if noted else None
 
     def close(self) -> None:
-        """Say no more."""
+        """Stop sending progress reports."""
         if self._timer is not None:
             self._timer.cancel()
 
@@ -101,4 +107,6 @@ def _tell(
 
 
 def _ignore(*_: object) -> None:
-    """Progress is a courtesy: whatever is wrong, the end of the task meets it, too."""
+    """Ignore the response to a progress report. Progress is best effort, and any error will recur when the
+    task is settled.
+    """

@@ -1,9 +1,9 @@
-"""Results of tasks, which any process can ask for.
+"""Stores task results and looks them up from any process.
 
-They are in the topic ``<queue>.results``, in the partition with the number of the task's own, and stay there
-for a day. A process reads each partition once for all its questions, from shortly before the time of the
-oldest task that it asks for. A task that ended without a result has none there: its queue says that it has
-ended, and all results are read that were written until then.
+Results are kept for a day in the topic ``<queue>.results``, in the partition with the same number as the
+task's. A process reads each partition once for all its lookups, starting shortly before the timestamp of the
+oldest requested task. A task that ends without a result writes no record. The reader concludes this when the
+queue reports the task as finished and all results written until then have been read.
 """
 
 from __future__ import annotations
@@ -43,35 +43,36 @@ from raftlog.record.task_records import (
 from raftlog.record.types import Record, TopicPartition
 
 EXPIRED: Final = b"expired"
-"""The state of a task that has ended so long ago that its result is gone, if it had one."""
+"""The state of a task that ended long enough ago that retention may have deleted its result."""
 _EARLIER_MS: Final = 5_000, 300_000, 2**63
-"""So much earlier than the task its result may seem to be, because clocks differ. If it is not found from the
-first of these times on, the next one is tried."""
+"""How far before a task's timestamp to start searching for its result, to allow for clock skew. If the result
+is not found with one margin, the next is tried.
+"""
 _REMEMBERED_BYTES: Final = 32 << 20
 _REMEMBERED: Final = 100_000
-"""Of so many results a process remembers where they are."""
+"""Maximum number of result offsets that a reader caches per partition."""
 _PREFETCH_BYTES: Final = 4 << 20
 _ASK_FIRST_S: Final = 0.1
 _ASK_S_MAX: Final = 2.0
 _ASK_PART: Final = 0.1
-"""Whoever has waited for long asks after this part of that time."""
+"""After a long wait for a result, the task's state is polled at this fraction of the time waited so far."""
 _POLL_S: Final = 0.1
 _POLL_S_MAX: Final = 0.5
-"""How often a reader looks how far it has come; less often when nobody has asked for a while."""
+"""Longest poll timeout of a result reader. The timeout grows to this value while no new lookups arrive."""
 
 
 class Result(NamedTuple):
-    """What became of a task."""
+    """The outcome of a task: its final state, its result value, and the reason if it failed."""
 
     state: bytes
     value: bytes | None
     reason: str
 
     def get(self) -> bytes | None:
-        """The value.
+        """Return the result value.
 
         Raises:
-            TaskFailed, TaskCancelled, UnknownTask: there is none.
+            TaskFailed, TaskCancelled, UnknownTask: the task failed, was cancelled, or its result has expired.
         """
         if self.state == FAILED:
             raise TaskFailed(f"the task has failed for good: {self.reason}", reason=self.reason)
@@ -86,11 +87,11 @@ class Result(NamedTuple):
 
 
 class ResultTopic:
-    """The results of one queue.
+    """The topic that stores the results of one queue.
 
     Args:
-        cluster: the client.
-        topic: the queue's.
+        cluster: the cluster client.
+        topic: the topic that holds the queue's tasks.
     """
 
     def __init__(self, cluster: ClusterClient, topic: TopicView) -> None:
@@ -101,15 +102,15 @@ class ResultTopic:
 
     @property
     def is_known(self) -> bool:
-        """Whether :meth:`create` has nothing to do."""
+        """Whether the result topic is already known to exist."""
         return self._view is not None
 
     async def exists(self) -> bool:
-        """Whether anybody has ever had a result."""
+        """Return whether the result topic exists."""
         return self.is_known or await exists(self._cluster, self.name)
 
     async def create(self) -> None:
-        """Make sure that there is such a topic."""
+        """Create the result topic if it does not exist."""
         if self.is_known:
             return
         if not await exists(self._cluster, self.name):
@@ -124,31 +125,33 @@ class ResultTopic:
         self._view = await self._cluster.topic(self.name, timeout=CALL_TIMEOUT_S)
 
     def forget(self) -> None:
-        """Look for the topic again: somebody has deleted it."""
+        """Forget that the topic exists, because it was deleted. The next :meth:`create` looks it up again."""
         self._view = None
 
     def partition_of(self, task: TaskId) -> int:
-        """Where the result of a task is."""
+        """Return the partition of the result topic that holds this task's result."""
         assert self._view is not None, "the topic was created"
         return task.partition % len(self._view.partitions)
 
     async def has_moved(self, task: TaskId, partition: int) -> bool:
-        """Whether the topic has got partitions, so that the result of a task is not in this one."""
+        """Return whether the task's result now belongs in a different partition, because partitions were
+        added.
+        """
         if partition != task.partition:
             await self._cluster.metadata([self.name], timeout=CALL_TIMEOUT_S)
         await self.create()
         return self.partition_of(task) != partition
 
     def output(self, task: TaskId, state: bytes, value: bytes | None, reason: str = "") -> Output:
-        """The record with a result. The topic was created."""
+        """Build the record that stores a task's result. :meth:`create` must have been called first."""
         headers = [(STATE_HEADER, state), (TOPIC_HEADER, self._topic.topic_id)]
         if reason:
             headers.append((REASON_HEADER, reason.encode(errors="backslashreplace")))
-        # null would delete the result
+        # A None value would be a tombstone and delete the result.
         return Output(value or b"", key_of(task), self.name, tuple(headers), self.partition_of(task))
 
     def read(self, record: Record) -> Result | None:
-        """The result in a record; None: it is one of a former topic."""
+        """Parse a result record. Return None if it belongs to a deleted task topic with the same name."""
         headers = dict(record.headers)
         if headers.get(TOPIC_HEADER) != self._topic.topic_id:
             return None
@@ -157,12 +160,12 @@ class ResultTopic:
 
 
 def key_of(task: TaskId) -> bytes:
-    """The key of a task's result."""
+    """Return the record key under which a task's result is stored."""
     return result_key(task.partition, task.offset)
 
 
 class _Reader:
-    """Reads one partition of results while somebody waits for one of them."""
+    """Reads one partition of the result topic while any caller is waiting for a result from it."""
 
     def __init__(self, cluster: ClusterClient, topic: ResultTopic, partition: int) -> None:
         self._cluster = cluster
@@ -173,22 +176,22 @@ class _Reader:
         self._known: OrderedDict[bytes, Result] = OrderedDict()
         self._bytes = 0
         self._places: OrderedDict[bytes, int] = OrderedDict()
-        """The offsets of results, also of those that take too much memory."""
+        """The offset of each result by key, including results that were evicted from memory."""
         self._begins_ms: int | None = None
-        """All results from this time on were read, or will be."""
+        """All results with this timestamp or later have been read or will be read."""
         self._begin_at: int | None = None
-        """Where to go on reading."""
+        """The timestamp to seek to before the next poll, or None if no seek is pending."""
         self._position = -1
-        """All below this offset is read, and what was there is known."""
+        """The read position. All results between the last seek and this offset have been processed."""
         self._passing: list[tuple[int, asyncio.Future[None]]] = []
-        """Who waits until it is read up to an offset."""
+        """Pairs of an offset and a future that completes once the reader has reached that offset."""
         self._waiting: dict[bytes, list[asyncio.Future[Result]]] = {}
         self._running: asyncio.Task[None] | None = None
         self._poll_s = _POLL_S
         self._has_forgotten = False
 
     def find(self, task: TaskId) -> asyncio.Future[Result]:
-        """A future of the task's result."""
+        """Return a future for the task's result."""
         found: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         key, self._poll_s = key_of(task), _POLL_S
         if key in self._known:
@@ -201,7 +204,9 @@ class _Reader:
         return found
 
     def _begin(self, begin_ms: int, *, again: bool = False) -> None:
-        """Read all results from this time on, if that was not done before."""
+        """Start reading results from this timestamp, unless that range is already covered and ``again`` is
+        false.
+        """
         begin_ms = max(begin_ms, 0)
         if again or self._begins_ms is None or begin_ms < self._begins_ms:
             self._begin_at = begin_ms if self._begin_at is None else min(begin_ms, self._begin_at)
@@ -210,7 +215,7 @@ class _Reader:
             self._running = self._cluster.spawn(self._read())
 
     async def _fetch(self, offset: int, found: asyncio.Future[Result]) -> None:
-        """Read one result again."""
+        """Reread a result that was evicted from memory, and complete ``found`` with it."""
         result, frames = Result(EXPIRED, None, ""), memoryview(b"")
         try:
             with suppress(OffsetOutOfRange):
@@ -256,7 +261,7 @@ class _Reader:
             self._running = None
 
     def _pass(self) -> None:
-        """Tell who waits for what is read now."""
+        """Complete the futures that are waiting for an offset that the reader has now reached."""
         if self._begin_at is None and self._passing:
             passing, self._passing = self._passing, []
             for end, passed in passing:
@@ -266,7 +271,7 @@ class _Reader:
                     passed.set_result(None)
 
     async def search(self, task: TaskId, found: asyncio.Future[Result]) -> None:
-        """The task has ended: read on until its result is found, or it is sure that there is none."""
+        """Search for the result of a finished task, until it is found or is certain not to exist."""
         await self._read_to_end(found)
         for earlier_ms in _EARLIER_MS:
             again, self._has_forgotten = self._has_forgotten, False
@@ -276,7 +281,7 @@ class _Reader:
             await self._read_to_end(found)
 
     async def may_have_expired(self, task: TaskId) -> bool:
-        """Whether retention may have removed the result of a task."""
+        """Return whether retention may have deleted the task's result."""
         topic = await self._cluster.topic(self._topic.name, timeout=CALL_TIMEOUT_S)
         retention_ms = topic.config.get("retention_ms", DAY_MS)
         if retention_ms is None or not 0 <= retention_ms < self._cluster.runtime.wall_ms() - task.time_ms:
@@ -284,8 +289,11 @@ class _Reader:
         return await OffsetFinder(self._cluster).find(await self._view(), OFFSET_EARLIEST) > 0
 
     async def _read_to_end(self, found: asyncio.Future[Result]) -> None:
-        """Wait until all results are read that are there now, or this one is found. If a worker was killed
-        while it wrote some, the later ones can be read only when its transaction has timed out."""
+        """Wait until ``found`` completes, or all results currently in the partition have been read.
+
+        If a worker was killed while writing results, later results cannot be read until its transaction times
+        out.
+        """
         end = await OffsetFinder(self._cluster, READ_UNCOMMITTED).find(await self._view(), OFFSET_LATEST)
         passed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._poll_s = _POLL_S
@@ -324,12 +332,12 @@ class _Reader:
 
 
 class Results:
-    """Finds results of one queue.
+    """Looks up the results of one queue's tasks.
 
     Args:
-        cluster: the client.
-        topic: of the results.
-        state_of: asks for the state of a task.
+        cluster: the cluster client.
+        topic: the result topic.
+        state_of: queries the state of a task.
     """
 
     def __init__(
@@ -340,10 +348,12 @@ class Results:
         self._state_of = state_of
         self._readers: dict[int, _Reader] = {}
         self._asks_first = False
-        """The last task had no result. Then the next one may have none, too, and only its queue knows."""
+        """True if the last task ended without a result. The next one may have none either, so its state is
+        queried immediately instead of first waiting for a result record.
+        """
 
     async def get(self, task: TaskId, *, has_ended: bool = False) -> Result:
-        """Wait until the task has ended, and return what became of it.
+        """Wait for the task to end, and return its outcome.
 
         Raises:
             UnknownTask: there is no such task.
@@ -396,5 +406,5 @@ def _size_of(result: Result) -> int:
 
 
 def unknown_task(task: TaskId, topic: str) -> UnknownTask:
-    """The error for an id that names no task."""
+    """Build the error for an id that does not match any task."""
     return UnknownTask(f"topic {topic!r} has no task {str(task)!r}, or not any more")

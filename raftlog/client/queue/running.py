@@ -1,10 +1,11 @@
-"""The tasks that ``queue.work`` has begun: whether another one may begin, and how each of them ends.
+"""Tracks the tasks that ``queue.work`` is running, decides whether another may start, and settles each one.
 
-Threads (``work_threads``) or asyncio tasks (``work_aio``) each iterate over the queue, and do one task after
-another. So what is fetched ahead stays with the worker, which gives it back when that is wise.
+Each thread (``work_threads``) or asyncio task (``work_aio``) iterates over the queue and processes one task
+at a time. Prefetched tasks therefore stay with the worker, which can release them when appropriate.
 
-If a task kills its process, all that ran beside it have had an attempt, too, and would come together again.
-So a task that has lost several workers runs alone: the iterations end, and begin again after it.
+If a task crashes its process, every task running alongside it loses an attempt too, and they would be
+redelivered together. A task that has lost several workers therefore runs alone: all iterators end, and
+restart after that task has finished.
 """
 
 from __future__ import annotations
@@ -32,27 +33,29 @@ log = logging.getLogger("raftlog.client")
 THREADS: Final = 8
 THREADS_MAX: Final = 10_000
 STOP_S: Final = 25.0
-"""Pods get 30 s."""
+"""Default stop timeout, chosen to fit within the 30 s termination grace period of Kubernetes pods."""
 TELL_S: Final = 2.0
-"""Brokers have so much longer than the tasks, to hear how these have ended."""
+"""Extra time after the stop timeout for the brokers to commit the last task outcomes."""
 HURRY_S: Final = 1.0
-"""The same after an interrupt; and what cancelled coroutines have to clean up."""
+"""Time allowed for committing the last task outcomes after an interrupt, and for cancelled coroutines to
+clean up.
+"""
 DEADLY_FROM: Final = 2
-"""A task that has lost so many workers runs alone."""
+"""A task whose last worker was lost runs alone once it has this many failed attempts."""
 ALONE_S: Final = 60.0
-"""It waits no longer than this for the others to end."""
+"""How long a task that must run alone waits for the other running tasks to finish."""
 LOOK_S: Final = 0.5
-"""How often the task of a coroutine is looked at: it may have been cancelled."""
+"""How often to check whether a running coroutine's task was lost or cancelled."""
 
 Function: TypeAlias = Callable[[Task], Any]
 Failed: TypeAlias = Callable[[Task, Any], None]
 
 
 def check_work(fn: object, threads: int, stop_timeout: Span | None) -> float | None:
-    """Check the arguments of ``queue.work``.
+    """Validate the arguments of ``queue.work``, and return the stop timeout in seconds.
 
     Raises:
-        ConfigError: one is wrong, so that each task would fail.
+        ConfigError: an argument is invalid. For example, ``fn`` would fail for every task.
     """
     if not callable(fn):
         raise ConfigError(f"fn={fn!r} cannot be called")
@@ -60,7 +63,7 @@ def check_work(fn: object, threads: int, stop_timeout: Span | None) -> float | N
     if inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn):
         raise ConfigError(f"{name} is a generator: calling it would do nothing")
     try:
-        with suppress(ValueError):  # it has no signature
+        with suppress(ValueError):  # some callables have no inspectable signature
             inspect.signature(fn, follow_wrapped=False).bind(None)
     except TypeError as error:
         raise ConfigError(f"{name} has to take one argument, the task: {error}") from None
@@ -73,23 +76,23 @@ def check_work(fn: object, threads: int, stop_timeout: Span | None) -> float | N
 
 
 class Running:
-    """What all threads or asyncio tasks of one ``queue.work`` share.
+    """The state shared by all threads or asyncio tasks of one ``queue.work`` call.
 
     Args:
         core: the queue.
-        call_soon: runs a callback on its loop.
-        changed: woken when the queue is stopped, and by this when something else happens that somebody may
-            wait for.
-        failed: ends a task for which the function has raised. Default: as ``with task`` does.
+        call_soon: schedules a callback on the queue's event loop.
+        changed: woken when the queue is stopped. This object also wakes it when a task ends while another
+            thread may be waiting for that.
+        failed: settles a task whose function raised. By default the task is handled as in ``with task``.
     """
 
     def __init__(
         self, core: QueueCore, call_soon: Callable[..., object], changed: Waiters, failed: Failed | None
     ) -> None:
         self.takers: set[Taker] = set()
-        """Those of the iterations."""
+        """The receivers of the active iterators."""
         self.has_paused = False
-        """Whether the iterations were ever ended for a task that runs alone."""
+        """Whether the iterators have ever been ended to let a task run alone."""
         self._core = core
         self._call_soon = call_soon
         self._changed = changed
@@ -98,36 +101,43 @@ class Running:
         self._tasks: set[Task] = set()
         self._alone: Task | None = None
 
-    # -- what can be waited for ------------------------------------------------------------------------------
+    # -- conditions to wait for ------------------------------------------------------------------------------
 
     def when(self, holds: Callable[[], bool], callback: Call) -> Call:
-        """A :data:`~raftlog.client.cluster.waiting.Register` for the moment at which one of the following
-        may hold."""
+        """Register ``callback`` to be called when the condition ``holds`` may have become true, and return a
+        function that unregisters it. See :data:`~raftlog.client.cluster.waiting.Register`.
+        """
         take_back = self._changed.add(callback)
         if holds():
             self._changed.wake()
         return take_back
 
     def is_stopped(self) -> bool:
-        """Whether no more tasks begin."""
+        """Return whether the queue is stopped."""
         return self._core.is_stopped
 
     def is_open(self) -> bool:
-        """Whether no task runs alone, or waiting for its end is in vain."""
+        """Return True if no task is running alone, or if the queue is stopped and there is no point in
+        waiting.
+        """
         return self._alone is None or self._core.is_stopped
 
     def is_alone(self) -> bool:
-        """Whether one task is left, or waiting for that is in vain."""
+        """Return True if at most one task is running, or if the queue is stopped and there is no point in
+        waiting.
+        """
         return len(self._tasks) <= 1 or self._core.is_stopped
 
     def is_empty(self) -> bool:
-        """Whether all have ended."""
+        """Return whether no tasks are running."""
         return not self._tasks
 
     # -- one task --------------------------------------------------------------------------------------------
 
     def admit(self, task: Task) -> bool:
-        """Count a task among those that run, until :meth:`leave`. False: it may not, and is given back."""
+        """Register a task as running until :meth:`leave` is called. If it may not start now, release it and
+        return False.
+        """
         with self._lock:
             is_admitted = self._alone is None and not self._core.is_stopped
             if is_admitted:
@@ -141,11 +151,13 @@ class Running:
         return is_admitted
 
     def has_to_be_alone(self, task: Task) -> bool:
-        """Whether the others have to end first, and the brokers to know it."""
+        """Return whether this task must wait until all other tasks have ended and their outcomes are
+        committed.
+        """
         return task is self._alone
 
     def leave(self, task: Task) -> None:
-        """Nothing is done for the task any more. If it has not ended, it has not begun."""
+        """Unregister a running task. If it was not settled, release it without counting an attempt."""
         _release(task)
         with self._lock:
             self._tasks.discard(task)
@@ -156,10 +168,12 @@ class Running:
             self._changed.wake()
 
     def call(self, fn: Function, task: Task) -> Awaitable[Any] | None:
-        """Call the function, and end the task. If that is asynchronous, returns what :meth:`watch` takes."""
+        """Call the function and settle the task. If the function returns an awaitable, return that instead,
+        for the caller to pass to :meth:`watch`.
+        """
         try:
             result = fn(task)
-        except BaseException as error:  # noqa: BLE001  signals do not arrive here, so sys.exit is the task's
+        except BaseException as error:  # noqa: BLE001  even sys.exit is a failure of the task
             self._raised(task, error)
             return None
         if inspect.isawaitable(result):
@@ -168,7 +182,7 @@ class Running:
         return None
 
     async def watch(self, task: Task, work: Awaitable[Any]) -> None:
-        """Await the work, and end the task. The work is cancelled when the task is lost."""
+        """Await ``work`` and settle the task. Cancel ``work`` if the task is lost."""
         awaiting = asyncio.ensure_future(self._await(task, work))
         try:
             while not (awaiting.done() or task.is_lost):
@@ -181,7 +195,7 @@ class Running:
     async def _await(self, task: Task, work: Awaitable[Any]) -> None:
         try:
             result = await work
-        except BaseException as error:  # raised again unless it is about the task
+        except BaseException as error:  # re-raised below unless it is a failure of the task
             if is_end(error) and not isinstance(error, SystemExit):
                 raise
             self._raised(task, error)
@@ -189,35 +203,40 @@ class Running:
             self._returned(task, result)
 
     def _returned(self, task: Task, result: Any) -> None:
-        with suppress(Closed), task:  # others have it by now
+        with suppress(Closed), task:  # if the queue is closed, the task has already been released
             if result is not None:
                 task.result = result
 
     def _raised(self, task: Task, error: BaseException) -> None:
-        """What stops a worker often ends its children, too, or what it depends on. So from then on a failure
-        is not the task's."""
+        """Handle an exception from the task's function.
+
+        A signal that stops the worker often also kills its child processes or the services that it depends
+        on. Once the queue is stopped, a failure therefore does not count against the task.
+        """
         if task.is_over or task.is_lost:
             log.warning("%r is not this worker's any more, and failed: %s", task, text_of(error))
         elif self._core.is_stopped:
             log.warning("%r failed while its worker stops, which is no attempt: %s", task, text_of(error))
         else:
-            with suppress(Closed):  # others have it by now
+            with suppress(Closed):  # if the queue is closed, the task has already been released
                 self._failed(task, error)
 
-    # -- the end ---------------------------------------------------------------------------------------------
+    # -- shutdown --------------------------------------------------------------------------------------------
 
     def announce(self, threads: int) -> None:
-        """Say that the queue is there, and work begins."""
+        """Log that the queue is open and processing has started."""
         log.info("queue %s: takes tasks, %d at a time", self._core.topic, threads)
 
     def announce_stop(self, timeout: float | None) -> None:
-        """Say what the end waits for."""
+        """Log how many running tasks the shutdown is waiting for."""
         if self._tasks and timeout != 0:
             within = "" if timeout is None else f" for up to {timeout:g} s"
             log.info("queue %s: stops, and waits%s for %d tasks", self._core.topic, within, len(self._tasks))
 
     def cut_off(self, delay: float) -> list[Task]:
-        """Give back the tasks that still run, for others to begin after ``delay`` seconds. Returns them."""
+        """Release the tasks that are still running, for redelivery after ``delay`` seconds, and return
+        them.
+        """
         with self._lock:
             left = [task for task in self._tasks if not task.is_over and not task.is_lost]
         for task in left:
@@ -231,15 +250,16 @@ class Running:
 
 @contextmanager
 def telling(cut_off: list[Task]) -> Iterator[None]:
-    """Around the last flush. After it these tasks are lost, and not before: the end of a lost task is not
-    passed on.
+    """Wrap the final flush, and mark the abandoned tasks as lost afterwards.
+
+    They must not be marked earlier, because the release of a lost task is not sent to the brokers.
 
     Raises:
-        RequestTimeout: the flush has.
+        RequestTimeout: the flush timed out.
     """
     try:
         yield
-    except Closed:  # whoever has closed it has flushed it
+    except Closed:  # closing the queue has already flushed it
         pass
     except RequestTimeout:
         raise RequestTimeout("no broker has heard how the last tasks ended: others may repeat them") from None
@@ -255,12 +275,12 @@ async def _cancel(awaiting: asyncio.Future[None]) -> None:
 
 def _release(task: Task, delay: float = 0.0) -> None:
     if not task.is_over:
-        with suppress(Closed):  # others have it by now
+        with suppress(Closed):  # if the queue is closed, the task has already been released
             task.release(delay)
 
 
 def _dismiss(takers: list[Taker]) -> None:
-    """End these iterations, and give back what they have fetched ahead. Runs on the queue's loop."""
+    """End these receivers' iterators and take back their prefetched tasks. Runs on the queue's event loop."""
     for taker in takers:
         taker.error = Closed("a task runs alone")
         taker._worker.stop_asking(taker)

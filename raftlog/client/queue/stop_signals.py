@@ -1,7 +1,8 @@
-"""SIGTERM and Ctrl-C, for as long as ``queue.work`` runs in the main thread.
+"""Handles SIGTERM and Ctrl-C while ``queue.work`` runs in the main thread.
 
-Several may run there at a time, on an event loop, and end in any order. The program's own handlers come back
-with the end of the last one. A forked child gets them at once: ``multiprocessing`` ends its pools by SIGTERM.
+On an event loop, several ``work`` calls may run at the same time and return in any order. The program's own
+signal handlers are restored when the last one returns. In a forked child they are restored immediately,
+because ``multiprocessing`` terminates its pool workers with SIGTERM.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any, Protocol
 
 
 class Stops(Protocol):
-    """A queue."""
+    """The part of a queue that the signal handler needs."""
 
     @property
     def is_stopped(self) -> bool: ...
@@ -25,13 +26,17 @@ class Stops(Protocol):
 
 _queues: list[Stops] = []
 _former: dict[signal.Signals, Any] = {}
-"""The program's own handlers."""
+"""The program's original signal handlers, to be restored later."""
 
 
 @contextmanager
 def stopped_by_signals(queue: Stops) -> Iterator[None]:
-    """Within the block both signals stop the queue, and Ctrl-C raises KeyboardInterrupt once it is stopped.
-    Other threads than the main one cannot handle signals, and a signal that is ignored stays so."""
+    """Make SIGTERM and Ctrl-C stop the queue within the ``with`` block. Once it is stopped, Ctrl-C raises
+    KeyboardInterrupt.
+
+    This does nothing outside the main thread, the only one that can handle signals. Ignored signals stay
+    ignored.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -40,7 +45,8 @@ def stopped_by_signals(queue: Stops) -> Iterator[None]:
         for number in (signal.SIGTERM, signal.SIGINT):
             present = signal.getsignal(number)
             if number not in _former and present != signal.SIG_IGN:
-                _former[number] = signal.SIG_DFL if present is None else present  # None: it is not Python's
+                # getsignal returns None for a handler that was not installed from Python.
+                _former[number] = signal.SIG_DFL if present is None else present
                 signal.signal(number, _handle)
         yield
     finally:
@@ -61,7 +67,8 @@ def _restore() -> None:
     _queues.clear()
     while _former:
         number, handler = _former.popitem()
-        if signal.getsignal(number) is _handle:  # else the program has set another one meanwhile
+        # otherwise the program has installed its own handler meanwhile
+        if signal.getsignal(number) is _handle:
             signal.signal(number, handler)
 
 

@@ -1,4 +1,8 @@
-"""A thread or asyncio task that works on tasks, and those that it has got from the process's worker."""
+"""Receivers and their chunks.
+
+A *receiver* is a thread or asyncio task that processes tasks. A *chunk* is the list of tasks that the
+process's worker hands to a receiver at one time.
+"""
 
 from __future__ import annotations
 
@@ -12,24 +16,26 @@ from raftlog.client.queue.task import Task, running_here
 from raftlog.errors import RaftlogError
 
 AHEAD_S: Final = 0.05
-"""A worker fetches the tasks that a taker will begin within this time."""
+"""The worker prefetches as many tasks as a receiver is expected to start within this time."""
 CHUNK_S: Final = 0.01
-"""A taker gets at once those that it will begin within this time."""
+"""Each chunk holds as many tasks as its receiver is expected to start within this time."""
 CHUNK_MAX: Final = 1_000
-"""The most tasks that a taker gets at once. If its process dies and has not marked them, others do each of
-them alone, because one of them may have killed it, and that takes longer."""
+"""Maximum number of tasks handed to a receiver at once. If the process dies without reporting which of them
+it started, any of them may have caused the crash, so each is redelivered alone, which is slow.
+"""
 
 
 Mark = Callable[[Task], bool]
-"""See :meth:`raftlog.client.queue.marks.Marks.begin`."""
+"""Notifies the leader that a task is starting. See :meth:`raftlog.client.queue.marks.Marks.begin`."""
 
 
 class Chunk:
-    """Tasks for one taker. ``at`` is the number of the next one.
+    """The tasks handed to one receiver (a thread or asyncio task). ``at`` is the index of the next one.
 
-    The taker moves ``at`` when it begins a task, and the loop may take back the others. So that no task is
-    with both, each writes first, and then looks at what the other one has written: if ``tasks`` is another
-    list than before, the taker moves ``at`` back, and looks again.
+    The receiver advances ``at`` when it starts a task, while the event loop may concurrently take back the
+    remaining tasks. There is no lock. To ensure that no task ends up with both, each side writes first and
+    then reads what the other has written. If the receiver finds that ``tasks`` is now a different list, it
+    resets ``at`` and tries again.
     """
 
     __slots__ = ("_mark", "at", "is_doubtful", "tasks")
@@ -38,18 +44,22 @@ class Chunk:
         self.tasks = tasks
         self.at = 0
         self.is_doubtful = False
-        """Whether the loop has to ask leaders before another of its tasks is begun."""
+        """True if the leaders must confirm that this worker still holds the remaining tasks before any of
+        them starts.
+        """
         self._mark = mark
 
     def may_begin(self, task: Task) -> bool:
-        """Tell the task's leader that it begins, unless the loop has done so."""
+        """Notify the task's leader that the task is starting, unless the event loop already has. Return False
+        if the task must not start.
+        """
         if self._mark is None or self._mark(task):
             return True
         self.is_doubtful = True
         return False
 
     def __iter__(self) -> Iterator[Task]:
-        """Begin one task after another."""
+        """Yield the remaining tasks one by one, counting each as started."""
         while True:
             tasks, at = self.tasks, self.at
             if at >= len(tasks):
@@ -61,7 +71,7 @@ class Chunk:
                 self.at = at
 
     def take_back(self) -> list[Task]:
-        """Take the tasks from it that are not begun."""
+        """Remove and return the tasks that have not been started."""
         tasks, self.tasks = self.tasks, []
         at = self.at
         self.tasks = tasks[:at]
@@ -69,7 +79,7 @@ class Chunk:
 
 
 class Giver(Protocol):
-    """What a taker knows of the worker."""
+    """The part of the worker's interface that a receiver uses."""
 
     @property
     def chunk_max(self) -> int: ...
@@ -80,13 +90,14 @@ class Giver(Protocol):
 
 
 class Taker:
-    """A thread or asyncio task that works on tasks, one after another.
+    """Represents a thread or asyncio task that processes tasks one at a time, and estimates how many to
+    prefetch for it.
 
     Args:
-        worker: where it gets them.
-        room: how many it wants at once; None: as many as it can begin soon.
-        room_max: but no more than this.
-        chunk_s: as :data:`CHUNK_S`.
+        worker: the worker that supplies the tasks.
+        room: the number of tasks to receive at once, or None to adapt it to the measured processing speed.
+        room_max: the upper limit for the adapted number.
+        chunk_s: the processing time that one chunk should cover; see :data:`CHUNK_S`.
     """
 
     __slots__ = (
@@ -111,29 +122,32 @@ class Taker:
     ) -> None:
         self.chunk = Chunk([])
         self.error: RaftlogError | None = None
-        """Why there will be no more tasks."""
+        """The error to raise in the receiver instead of returning more tasks."""
         self.arrived: Callable[[], object] | None = None
-        """Called once when there are tasks, or an error. Only the loop changes it: a
-        thread whose wait has ended may be asking again while it is woken."""
+        """Called once when tasks or an error arrive. Only the event loop may change it, because a thread
+        whose wait has timed out may already be asking again while it is being woken.
+        """
         self.room = room or 1
         self.open = OpenTasks()
         self.allowed = sys.maxsize
-        """It gets no more than so many, whatever it wants."""
+        """The maximum number of additional tasks that the backlog limit currently allows."""
         self._runs_in = 0
         self._chunk_s = chunk_s
         self._worker = worker
         self._room_max = min(room_max, worker.chunk_max)
         self._pace_s = AHEAD_S if room is None else -1.0
-        """Seconds that a task takes; -1: the number is given."""
+        """Estimated seconds per task, or -1 if the caller has fixed the number of tasks to receive."""
         self.began_at = 0.0
-        """When it began the first task of its chunk. Until then it may have waited for a processor, and that
-        is no reason to take fewer tasks."""
+        """When the receiver started the first task of its chunk. Measuring from here excludes time spent
+        waiting for a CPU, which is not a reason to prefetch less.
+        """
         self.seen: tuple[Chunk, int] = self.chunk, 0
-        """Where it was when the loop last looked."""
+        """The receiver's chunk and its index in it, as of the last :meth:`is_stuck` check."""
 
     def measure(self, now: float) -> None:
-        """It is about to ask for the next chunk: learn from how long the last one has taken. Whoever works on
-        the tasks calls this."""
+        """Update the time-per-task estimate from the chunk just processed. Call this from the thread or
+        asyncio task that processes the tasks, before it asks for the next chunk.
+        """
         count, self._runs_in = len(self.chunk.tasks), running_here()
         if self._pace_s < 0 or not count:
             return
@@ -142,7 +156,9 @@ class Taker:
         self.room = max(1, min(int(AHEAD_S / self._pace_s), self._room_max))
 
     def is_stuck(self) -> bool:
-        """Whether it has begun no task since this was last asked. Then it gets none ahead for now."""
+        """Return whether the receiver has started no task since the previous call. If so, stop prefetching
+        for it.
+        """
         before, self.seen = self.seen, (self.chunk, self.chunk.at)
         if self.seen != before:
             return False
@@ -152,29 +168,27 @@ class Taker:
 
     @property
     def ahead(self) -> int:
-        """How many tasks should be here before it asks for them."""
+        """The number of tasks to prefetch before the receiver asks for them."""
         if self._pace_s < 0 or self.room <= 1:
             return 0
         return min(self.room, self.open.limit) if self.open.is_used else 2 * self.room - self.at_once
 
     @property
     def wanted(self) -> int:
-        """How many tasks are fetched for it while it waits."""
+        """The number of tasks to fetch for the receiver while it is waiting."""
         return min(self.room, self.allowed)
 
     @property
     def at_once(self) -> int:
-        """How many it gets in one chunk."""
+        """The number of tasks to put in the receiver's next chunk."""
         if self._pace_s < 0:
             return self.room
         return min(max(int(self._chunk_s / self._pace_s), 1), self.wanted)
 
     def come_back(self, now: float) -> None:
-        """It has begun all of its tasks, and wants more."""
-        tasks, self.chunk.tasks = (
-            self.chunk.tasks,
-            [],
-        )  # if their user has dropped one, nobody may keep it
+        """Clear the used chunk and update the backlog limit, when the receiver asks for more tasks."""
+        # Keep no references, so that a task dropped by user code is garbage-collected and retried.
+        tasks, self.chunk.tasks = self.chunk.tasks, []
         if self._pace_s >= 0:
             self.open.add(tasks)
             if self.open.is_used:
@@ -182,19 +196,24 @@ class Taker:
 
     @property
     def marks(self) -> bool:
-        """Whether it begins its tasks one by one, with :meth:`Chunk.may_begin`. Others use a whole chunk."""
+        """Whether the receiver announces each task with :meth:`Chunk.may_begin`, rather than starting a whole
+        chunk at once.
+        """
         return self._pace_s >= 0 and self._chunk_s == CHUNK_S
 
     def give(self, tasks: list[Task], mark: Mark | None) -> None:
-        """Let it have these. It is woken when the loop has sent what was written: from then on it may keep
-        the interpreter to itself."""
+        """Hand these tasks to the receiver.
+
+        Wake it only after the event loop has sent its pending writes, because the receiver may then hold the
+        GIL for a long time.
+        """
         self.chunk = Chunk(tasks, mark)
         arrived, self.arrived = self.arrived, None
         if arrived is not None:
             asyncio.get_running_loop().call_soon(arrived)
 
     def tell(self) -> None:
-        """Wake it."""
+        """Wake the receiver if it is waiting."""
         arrived, self.arrived = self.arrived, None
         if arrived is not None:
             arrived()

@@ -1,4 +1,4 @@
-"""The tasks of a queue, one by one: look at them, retry them, remove them."""
+"""Lists, describes, retries and removes individual tasks of a queue."""
 
 from __future__ import annotations
 
@@ -34,56 +34,58 @@ _FAILED: Final = "failed"
 
 
 class TaskDetails(msgspec.Struct, frozen=True):
-    """A task, and what has become of it. Times are milliseconds since the epoch."""
+    """A task's record and its current state or outcome. Times are in milliseconds since the epoch."""
 
     id: str
     state: str
-    """As :meth:`raftlog.Queue.inspect` has it."""
+    """The state of the task, as reported by :meth:`raftlog.Queue.inspect`."""
     failed: int | None = None
-    """How many attempts have failed. Once it has ended, only its dead letter knows that."""
+    """The number of failed attempts. After the task has ended, this is only known if it has a dead letter."""
     due_ms: int | None = None
-    """Until when it is delayed."""
+    """The time until which the task is delayed."""
     progress: float | None = None
     note: str | None = None
-    """What its worker has said of its progress."""
+    """The note that the worker reported with its progress."""
     result: bytes | None = None
     reason: str | None = None
-    """Why it has failed for good."""
+    """Why the task failed permanently."""
     letter: str | None = None
-    """The id of its dead letter, unless that was retried or removed, or the user may not see it."""
+    """The id of the task's dead letter, unless that was retried or removed, or the user may not read it."""
     timestamp_ms: int | None = None
-    """When it was put. None: its record was removed, and so key, value and headers are not known."""
+    """When the task was added. If its record has been deleted, this is None and the key, value and headers
+    are unknown too.
+    """
     key: bytes | None = None
     value: bytes | None = None
     headers: Headers = ()
 
 
 class _Onlooker(QueueCore):
-    """A queue as it is. Opening it neither creates it, nor lets it keep records."""
+    """A queue handle for inspection. Opening it does not create the queue or make it hold back retention."""
 
     async def _begin_in(self, partitions: Iterable[PartitionView]) -> None:
-        """Workers do that."""
+        """Do nothing, because creating the queue is left to the workers."""
 
     async def place_of(self, task_id: str) -> TaskId:
-        """Where the task of any id is."""
+        """Resolve a task id, generated or caller-supplied, to the task's partition and offset."""
         try:
             return await self._find(task_id)
         except UnknownPartition as error:
             raise unknown_task(TaskId.parse(task_id), self.topic) from error
 
     async def has_results(self) -> bool:
-        """Whether there is a topic of results. Without one, nobody can tell how a task has ended."""
+        """Return whether the result topic exists. Without it, the outcome of a finished task is unknown."""
         return await self._result_topic.exists()
 
 
 class TaskAdmin:
-    """The tasks of one queue.
+    """Manages the individual tasks of one queue.
 
     Args:
         cluster: the client on whose event loop this runs.
-        topic: the queue's.
-        group: of its workers.
-        source: the topic of its dead letters; None: the usual one.
+        topic: the queue's topic.
+        group: the group of the queue's workers.
+        source: the dead-letter topic, or None for the queue's default one.
     """
 
     def __init__(self, cluster: ClusterClient, topic: str, group: str, source: str | None = None) -> None:
@@ -98,7 +100,7 @@ class TaskAdmin:
         view = await present_topic(cluster, self._topic)
         partitions = [QueuePartition(cluster, each, group) for each in view.partitions]
         if not await partitions[0].rows([0]):
-            await QueueAdmin(cluster).describe_queue(self._topic, group)  # raises if there is none
+            await QueueAdmin(cluster).describe_queue(self._topic, group)  # raises if the queue does not exist
         queue = _Onlooker(cluster, self._topic, self._config, asyncio.get_running_loop().call_soon_threadsafe)
         try:
             yield queue, partitions
@@ -106,7 +108,7 @@ class TaskAdmin:
             await queue.close()
 
     async def some(self, state: Unfinished | None, limit: int, after: str | None) -> list[TaskDetails]:
-        """See :meth:`raftlog.Log.tasks`."""
+        """Return up to ``limit`` unfinished tasks. See :meth:`raftlog.Log.tasks`."""
         check_count(limit, "limit")
         if state is not None and state not in _UNFINISHED:
             raise ConfigError(
@@ -128,7 +130,9 @@ class TaskAdmin:
         return found
 
     def _unfinished(self, record: Record, row: TaskRow | None) -> TaskDetails:
-        """A leader knows that a task is delayed only when it has come to it, so its header counts, too."""
+        """Describe an unfinished task. Also check its due-time header, because the leader only learns that a
+        task is delayed once it has scanned that far.
+        """
         row = row or TaskRow(record.partition, record.offset, WAITING, 0)
         now_ms = self._cluster.runtime.wall_ms()
         due = due_ms(record.headers)
@@ -141,7 +145,7 @@ class TaskAdmin:
         return _with_record(details, record)
 
     async def one(self, task_id: str) -> TaskDetails:
-        """See :meth:`raftlog.Log.describe_task`."""
+        """Return the details of one task. See :meth:`raftlog.Log.describe_task`."""
         async with self._opened() as (queue, partitions):
             return await self._describe(queue, partitions, task_id)
 
@@ -163,7 +167,7 @@ class TaskAdmin:
             status = await queue.inspect(task_id)
             result = await queue.result(task_id) if status.state == _DONE else None
             details = TaskDetails(task_id, status.state, result=result, reason=status.note or None)
-        if details.result is None:  # a queue that keeps no results has dead letters even so
+        if details.result is None:  # a queue that keeps no results still has dead letters
             with suppress(PermissionDenied):
                 letter = await self._letters.of_task(task, self._config.group, record)
                 if letter is not None:
@@ -173,7 +177,7 @@ class TaskAdmin:
         return details if record is None else _with_record(details, record)
 
     async def retry(self, task_id: str) -> str:
-        """See :meth:`raftlog.Log.retry_task`."""
+        """Add a finished task again, and return the new id. See :meth:`raftlog.Log.retry_task`."""
         task = await self.one(task_id)
         if task.state in _UNFINISHED:
             raise ConfigError(
@@ -192,7 +196,9 @@ class TaskAdmin:
             return id_of_put(await (await producer.send(self._topic, again.value, again.key, again.headers)))
 
     async def remove(self, task_id: str) -> bool:
-        """See :meth:`raftlog.Log.remove_task`."""
+        """Cancel an unfinished task, or remove a failed task's dead letter. See
+        :meth:`raftlog.Log.remove_task`.
+        """
         async with self._opened() as (queue, partitions):
             task = await self._describe(queue, partitions, task_id)
             if task.state in _UNFINISHED:

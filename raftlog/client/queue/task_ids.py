@@ -1,7 +1,7 @@
-"""Tells the ids of a topic's tasks from those of a deleted topic of its name, which had the same offsets.
+"""Detects task ids that belong to a deleted topic with the same name, which used the same offsets.
 
-An id has the timestamp of its record. If that is a time at which the topic is known to have existed, nothing
-has to be read, which is so for all tasks that a process puts itself.
+An id contains the timestamp of its record. If the current topic is known to have existed at that time,
+nothing has to be read. This is the case for all tasks that the process added itself.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 
 
 class TaskIds:
-    """The ids of one topic.
+    """Checks that task ids belong to the current topic, and not to a deleted topic with the same name.
 
     Args:
-        cluster: the client.
-        topic: of the tasks.
-        since_ms: when the topic has existed, by the wall clock.
+        cluster: the cluster client.
+        topic: the topic that holds the tasks.
+        since_ms: a wall-clock time at which the topic is known to have existed.
     """
 
     def __init__(self, cluster: ClusterClient, topic: TopicView, since_ms: int) -> None:
@@ -33,14 +33,18 @@ class TaskIds:
         self._topic = topic
         self._since_ms = since_ms
         self._reading = asyncio.Lock()
-        """Thousands may ask at once, and the first answer serves most of them."""
+        """Allows one read at a time. Thousands of checks may run concurrently, and the first read usually
+        decides most of them.
+        """
 
     async def check(self, task: TaskId) -> None:
-        """Raise UnknownTask if the record at the task's offset is a later one than the id says."""
+        """Raise UnknownTask if the record at the task's offset is newer than the timestamp in the id."""
         if task.time_ms >= self._since_ms:
             return
         if self._topic.config.get("message_timestamp_type") == "LogAppendTime":
-            return  # put_many knows only the time of its own process
+            # Ids from put_many contain the client's time, so they cannot be compared with the broker's
+            # timestamps.
+            return
         async with self._reading:
             if task.time_ms >= self._since_ms:
                 return
@@ -51,7 +55,7 @@ class TaskIds:
                 self._since_ms = task.time_ms
 
     async def _time_of(self, task: TaskId) -> int | None:
-        """The timestamp of the record at that offset; None: there is none that this process can read."""
+        """Return the timestamp of the record at the task's offset, or None if it is missing or unreadable."""
         view = partition_of(self._topic, task.partition)
         try:
             frames, _ = await self._finder.read_at(view, task.offset, 1)

@@ -1,7 +1,7 @@
-"""The source of ``log.process`` whose workers share records instead of partitions: the tasks of a queue.
+"""Feeds ``log.process`` from a task queue, so that workers share individual records instead of partitions.
 
-A batch has as many tasks as take about 50 ms, so a function that needs seconds gets one at a time, and any
-number of workers has something to do.
+A batch holds about 50 ms of work. A function that takes seconds per record therefore gets one record at a
+time, and any number of workers can be kept busy.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raftlog.errors import Busy, ConfigError, RaftlogError, UnknownTopic
 
 
 def source_for(cluster: ClusterClient, work: Work) -> Source[Any]:
-    """The source that has the records of this work in the order that it asks for."""
+    """Return the record source that provides the ordering which ``work`` requests."""
     return PartitionSource(cluster, work) if work.config.order == "partition" else TaskSource(cluster, work)
 
 
@@ -47,10 +47,10 @@ class TaskSource:
         self._view: TopicView
         self._taker: Taker
         self._ends: dict[int, int] = {}
-        """Where the partitions ended at the beginning."""
+        """The end offset of each partition when the source was opened."""
 
     async def open(self, stack: AsyncExitStack) -> None:
-        """See the protocol."""
+        """Open the queue, and register its cleanup on ``stack``."""
         work, config = self._work, self._config
         if len(work.source) != 1 or config.consumer:
             raise ConfigError(
@@ -59,27 +59,31 @@ class TaskSource:
             )
         settings = QueueConfig(
             group=work.group,
-            retries=max(config.retries, 1),  # a lost worker has not called the function for all it had
+            # At least one retry, because a lost worker may not have called the function for every task it
+            # held.
+            retries=max(config.retries, 1),
             dead_letters=config.dead_letters,
             order="key" if config.order == "key" else "none",
         )
         call_soon = asyncio.get_running_loop().call_soon_threadsafe
         queue = self._queue = QueueCore(self._cluster, work.source[0], settings, call_soon)
         stack.push_async_callback(queue.close)
-        self._view = await queue.open()  # not for ever: whoever runs this may want to stop it
+        # Unlike queue.worker(), this call times out, so the caller can still stop the loop.
+        self._view = await queue.open()
         self._taker = Taker(await queue.worker(), room_max=config.batch_records, chunk_s=AHEAD_S)
         if work.until_end:
             described = await QueueAdmin(self._cluster).describe_queue(work.source[0], work.group)
             self._ends = {each.partition: each.end for each in described.partitions}
 
     async def take(self) -> list[Task]:
-        """See the protocol."""
+        """Return the next batch of tasks, or an empty list if none arrive within the poll interval."""
         queue, taker = self._queue, self._taker
         worker, clock = await queue.worker_within(POLL_S), asyncio.get_running_loop().time
         if worker is None:
             return []
         taker.measure(clock())
-        taker.chunk.at = len(taker.chunk.tasks)  # what has not ended was given back
+        # any unsettled tasks of the previous batch were already released
+        taker.chunk.at = len(taker.chunk.tasks)
 
         def register(callback: Any) -> Any:
             queue.ask(taker, callback)
@@ -100,10 +104,13 @@ class TaskSource:
     async def transform(
         self, records: list[Task], transformer: Transformer
     ) -> AsyncGenerator[list[Item[Task]], None]:
-        """If a task takes longer than those before it, what these have come to is written meanwhile, and
-        others get the tasks behind it."""
+        """Call the function for each task, and yield the processed tasks in groups.
+
+        If one task is unusually slow, yield the tasks before it so that their outputs are written meanwhile.
+        The tasks after it go to other workers.
+        """
         chunk, items, attempts = self._taker.chunk, [Item(each) for each in records], 0
-        if self._config.semantics == "at-most-once":  # they are finished already
+        if self._config.semantics == "at-most-once":  # take() has already finished these tasks
             await transformer.transform(items)
             yield items
             return
@@ -132,8 +139,7 @@ class TaskSource:
                 await transformer.pause(attempts)
 
     async def send_results(self, producer: Producer, done: Sequence[Item[Task]]) -> Refused | None:
-        """Send what others get who ask for these tasks: the result that the function has set, or why there is
-        none."""
+        """Send each task's result record: the result that the function set, or the reason for its failure."""
         queue = self._queue
         for item in done:
             if not item.is_dead and item.record.result is None:
@@ -145,7 +151,7 @@ class TaskSource:
                     results = await queue.results_of([item.record])
                 for each in results:
                     await producer.send(str(each.topic), each.value, each.key, each.headers, each.partition)
-            except UnknownTopic as error:  # the next attempt creates it again
+            except UnknownTopic as error:  # the next attempt recreates the topic
                 queue.forget_results()
                 raise Busy(f"somebody has deleted the topic of results: {error}") from error
             except RaftlogError as error:
@@ -155,26 +161,28 @@ class TaskSource:
         return None
 
     def finish_in(self, producer: Producer, done: Sequence[Item[Task]]) -> None:
-        """See the protocol."""
+        """Finish these tasks as part of the producer's open transaction."""
         queue, tasks = self._queue, [item.record for item in done]
         producer._manager.finish(queue.owner, queue.in_transaction(tasks), partial(queue.committed, tasks))
 
     async def finish(self, done: Sequence[Item[Task]]) -> None:
-        """See the protocol."""
+        """Acknowledge the tasks in at-least-once mode. In the other modes they are already finished."""
         if self._config.semantics == "at-least-once":
             for item in done:
                 item.record.done()
             await self._queue.flush()
 
     async def give_back(self, left: Sequence[Item[Task]], pause_s: float) -> None:
-        """See the protocol. Those that others have are theirs."""
+        """Release the tasks that this worker still holds, then sleep for ``pause_s`` seconds."""
         for item in left:
             if not item.record.is_lost:
                 item.record.release()
         await asyncio.sleep(pause_s)
 
     async def is_over(self) -> bool:
-        """See the protocol. It does not matter who has done them."""
+        """Return whether all tasks that existed when the source was opened have been finished, by any
+        worker.
+        """
         if self._view.partitions[0].deleted:
             return True
         ends = self._ends

@@ -1,7 +1,7 @@
-"""``queue.work`` of ``raftlog.aio``: asyncio tasks that each do one task after another.
+"""Implements ``queue.work`` for ``raftlog.aio``, with asyncio tasks that each process one task at a time.
 
-A function that is not ``async`` is called on a thread, so that it cannot hold up the client's signs of life.
-That is a daemon: a task that does not end in time cannot keep the process alive.
+A regular function is called on a thread, so that it cannot block the client's heartbeats. The thread is a
+daemon, so a task that overruns the stop timeout cannot keep the process alive.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftlog.errors import Closed, RaftlogError
 
 
 class Workable(Stops, Protocol):
-    """A :class:`raftlog.aio.Queue`."""
+    """The parts of :class:`raftlog.aio.Queue` that this module uses."""
 
     _core: QueueCore
     _changed: Waiters
@@ -36,7 +36,9 @@ class Workable(Stops, Protocol):
 
 
 class AioWork:
-    """As :class:`~raftlog.client.queue.work_threads.WorkThreads`, on the running loop."""
+    """Calls a function for each task of a queue, on the running event loop. This is the asyncio counterpart
+    of :class:`~raftlog.client.queue.work_threads.WorkThreads`.
+    """
 
     def __init__(self, queue: Workable, fn: Function, count: int) -> None:
         self._queue = queue
@@ -47,10 +49,10 @@ class AioWork:
         self._running = Running(queue._core, self._loop.call_soon, queue._changed, None)
         self._workers: list[asyncio.Task[None]] = []
         self._error: Exception | None = None
-        """What has stopped the queue."""
+        """The error that stopped the queue, if any. :meth:`run` raises it."""
 
     async def run(self, stop_timeout: float | None) -> int:
-        """See :meth:`raftlog.aio.Queue.work`."""
+        """Process tasks until the queue is stopped. See :meth:`raftlog.aio.Queue.work`."""
         with stopped_by_signals(self._queue):
             self._workers = [self._loop.create_task(self._work(not each)) for each in range(self._count)]
             try:
@@ -90,13 +92,13 @@ class AioWork:
                 await self._iterate(announces=is_first and not running.has_paused)
         except Closed:
             pass
-        except Exception as error:  # noqa: BLE001  the caller raises it
+        except Exception as error:  # noqa: BLE001  run() raises it
             self._error = self._error or error
         finally:
             self._queue.stop()
 
     async def _iterate(self, *, announces: bool) -> None:
-        """Do tasks, until the queue is stopped or closed, or one runs alone."""
+        """Process tasks until the queue is stopped or closed, or a task has to run alone."""
         running, iteration = self._running, await self._queue._iteration()
         if iteration is None:
             return
@@ -119,7 +121,7 @@ class AioWork:
         running = self._running
         if running.has_to_be_alone(task):
             await self._wait(running.is_alone, ALONE_S)
-            with suppress(RaftlogError):  # then some begin again
+            with suppress(RaftlogError):  # if the flush fails, some tasks may be repeated
                 await self._queue.flush(ALONE_S)
             if running.is_stopped():
                 return
@@ -135,7 +137,7 @@ class AioWork:
             try:
                 called.append(self._running.call(self._fn, task))
             finally:
-                with suppress(RuntimeError):  # the loop has ended
+                with suppress(RuntimeError):  # the event loop is already closed
                     self._loop.call_soon_threadsafe(ended.set)
 
         threading.Thread(None, contextvars.copy_context().run, "raftlog-task", (call,), daemon=True).start()

@@ -1,7 +1,7 @@
-"""``queue.work`` of the blocking queue: threads that each do one task after another.
+"""Implements ``queue.work`` for the blocking queue, with threads that each process one task at a time.
 
-They are daemons, so a task that does not end in time cannot keep the process alive. Coroutines run on one
-event loop beside them, while their threads wait: they cannot hold up the client's signs of life.
+The threads are daemons, so a task that overruns the stop timeout cannot keep the process alive. Coroutines
+run on one separate event loop while their threads wait, so they cannot block the client's heartbeats.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from raftlog.errors import Closed, RaftlogError
 log = logging.getLogger("raftlog.client")
 
 PAUSE_S_MAX: Final = 60.0
-"""The longest pause of threads that outlast errors."""
+"""Maximum backoff after an error, for threads that retry instead of stopping the queue."""
 
 
 class Workable(Stops, Protocol):
-    """A :class:`raftlog.Queue`."""
+    """The parts of :class:`raftlog.Queue` that this module uses."""
 
     _core: QueueCore
     _io: IoThread
@@ -44,14 +44,15 @@ class Workable(Stops, Protocol):
 
 
 class WorkThreads:
-    """Calls a function for the tasks of a queue, until that is stopped or closed.
+    """Calls a function for each task of a queue on a pool of threads, until the queue is stopped or closed.
 
     Args:
-        queue: of the tasks.
-        fn: see :meth:`raftlog.Queue.work`.
-        count: of the threads.
-        failed: see :class:`~raftlog.client.queue.running.Running`.
-        outlasts_errors: if the queue refuses, say so and ask again later. Otherwise that stops it.
+        queue: the queue to process.
+        fn: the function to call; see :meth:`raftlog.Queue.work`.
+        count: the number of threads.
+        failed: settles a task whose function raised; see :class:`~raftlog.client.queue.running.Running`.
+        outlasts_errors: if true, log errors from the queue and retry with backoff. Otherwise such an error
+            stops the queue.
     """
 
     def __init__(
@@ -70,18 +71,18 @@ class WorkThreads:
         self._running = Running(queue._core, queue._io.call_soon, queue._changed, failed)
         self._coroutines = _Coroutines()
         self._error: Exception | None = None
-        """What has stopped the queue."""
+        """The error that stopped the queue, if any. :meth:`run` raises it."""
 
     def run(self, stop_timeout: float | None) -> int:
-        """See :meth:`raftlog.Queue.work`."""
+        """Process tasks until the queue is stopped. See :meth:`raftlog.Queue.work`."""
         with stopped_by_signals(self._queue):
             try:
                 self.start()
                 self._wait(self._running.is_stopped, None)
                 cut_off = self.stop(stop_timeout)
-            except RaftlogError:  # it is stopped
+            except RaftlogError:  # raised by stop(), so the queue is already stopped
                 raise
-            except BaseException:  # raised again
+            except BaseException:  # re-raised below
                 with suppress(RaftlogError):
                     self.stop(0.0, tell_s=HURRY_S)
                 raise
@@ -90,17 +91,20 @@ class WorkThreads:
         return cut_off
 
     def start(self) -> None:
-        """Begin, in the background."""
+        """Start the threads, and return without waiting for them."""
         for number in range(self._count):
             name = f"raftlog-task-{number}"
             threading.Thread(target=self._work, args=(not number,), name=name, daemon=True).start()
 
     def stop(self, timeout: float | None, delay: float = 0.0, tell_s: float = TELL_S) -> int:
-        """Stop the queue, and give the running tasks ``timeout`` seconds. Returns how many are not done by
-        then: others begin them ``delay`` seconds later.
+        """Stop the queue, and wait up to ``timeout`` seconds for the running tasks.
+
+        Return the number of tasks that did not finish in time. Other workers can restart them after ``delay``
+        seconds.
 
         Raises:
-            As :meth:`raftlog.Queue.flush`, ``tell_s`` seconds after the timeout.
+            RequestTimeout: the task outcomes were not committed within ``tell_s`` seconds after the timeout.
+            PermissionDenied: see :meth:`raftlog.Queue.flush`.
         """
         self._queue.stop()
         self._running.announce_stop(timeout)
@@ -137,13 +141,13 @@ class WorkThreads:
                         log.warning("no tasks of %s, next try in %.0f s: %s", self._queue, pause, error)
                     self._wait(running.is_stopped, pause)
                     pause = min(2 * pause, PAUSE_S_MAX)
-        except Exception as error:  # noqa: BLE001  the caller raises it
+        except Exception as error:  # noqa: BLE001  run() raises it
             self._error = self._error or error
         finally:
             self._queue.stop()
 
     def _iterate(self, *, announces: bool) -> None:
-        """Do tasks, until the queue is stopped or closed, or one runs alone."""
+        """Process tasks until the queue is stopped or closed, or a task has to run alone."""
         running, iteration = self._running, self._queue._iteration()
         if iteration is None:
             return
@@ -166,7 +170,7 @@ class WorkThreads:
         running = self._running
         if running.has_to_be_alone(task):
             self._wait(running.is_alone, ALONE_S)
-            with suppress(RaftlogError):  # then some begin again
+            with suppress(RaftlogError):  # if the flush fails, some tasks may be repeated
                 self._queue.flush(ALONE_S)
             if running.is_stopped():
                 return
@@ -176,7 +180,7 @@ class WorkThreads:
 
 
 class _Coroutines:
-    """An event loop on a thread of its own, from its first use on."""
+    """Runs coroutines on an event loop in a background thread, which starts on first use."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -184,7 +188,7 @@ class _Coroutines:
         self._is_cancelled = False
 
     def run(self, make: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Wait until what ``make`` returns has ended, or is cancelled."""
+        """Run the coroutine that ``make`` returns, and block until it finishes or is cancelled."""
         with self._lock:
             if self._is_cancelled:
                 return
@@ -197,18 +201,19 @@ class _Coroutines:
             running.result()
 
     def cancel(self) -> None:
-        """Cancel what runs, and have the loop end after that."""
+        """Cancel the running coroutines and shut down the event loop."""
         with self._lock:
             if self._started is not None and not self._is_cancelled:
                 self._started[0].call_soon_threadsafe(self._started[0].stop)
             self._is_cancelled = True
 
     def join(self, timeout: float) -> None:
-        """Wait until it has ended."""
+        """Wait up to ``timeout`` seconds for the event loop's thread to exit."""
         if self._started is not None:
             self._started[1].join(timeout)
 
 
 def _run(loop: asyncio.AbstractEventLoop) -> None:
-    with asyncio.Runner(loop_factory=lambda: loop):  # its end cancels all tasks, and waits for them
+    # On exit, the runner cancels all asyncio tasks and waits for them.
+    with asyncio.Runner(loop_factory=lambda: loop):
         loop.run_forever()

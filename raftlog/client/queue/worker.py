@@ -1,13 +1,13 @@
-"""Takes tasks from the leaders of a topic's partitions, and hands them to the threads that work on them.
+"""Fetches tasks from a topic's partition leaders and hands them to the threads that process them.
 
-Each of these has a :class:`Taker`, and gets its tasks in chunks: as many as it will begin within 10 ms, by
-the time that its last ones have taken. Those for 50 ms are fetched at once. If one takes longer, those
-behind it go back. So short tasks cost few requests, and no long task keeps others waiting here while another
-process is idle.
+Each thread or asyncio task has a receiver (:class:`Taker`), which gets tasks in chunks. A chunk holds about
+10 ms of work, estimated from the durations of recent tasks, and about 50 ms of work is fetched per request.
+If a task takes longer than expected, the tasks queued behind it are released. Short tasks therefore need few
+requests, and a long task does not hold up others while another process is idle.
 
-As long as a leader says that there is more, one leader is asked at a time. Otherwise a request waits at each
-of them. What comes beyond the need goes back at once. A worker that has tasks of a broker always has a
-request there, which is its sign of life, and tells each new leader what it has.
+While any leader reports that it has more tasks, the worker asks one leader at a time. Otherwise it keeps a
+long poll open at every leader, and immediately releases any surplus tasks. A worker that holds tasks from a
+broker always keeps a request open there as its heartbeat, and tells each new leader which tasks it holds.
 """
 
 from __future__ import annotations
@@ -50,44 +50,53 @@ from raftlog.record.task_records import due_ms, priority_of
 log = logging.getLogger("raftlog.client")
 
 WAIT_MS: Final = 10_000
-"""How long a broker waits for tasks before it says that there are none."""
+"""Long-poll timeout: how long a broker waits for tasks before it responds that there are none."""
 _LATE_S: Final = 10.0
-"""A connection is given up if an answer is later than this."""
+"""The connection is closed if a response is overdue by this many seconds."""
 _SIGN_S: Final = 0.5
-"""A worker without a request at a broker sends one after this time, if it has tasks of it."""
+"""A worker that holds tasks from a broker, but has no request open there, sends a heartbeat after this
+delay.
+"""
 _BREATH_S: Final = 0.001
-"""A thread that gets tasks has to have the interpreter to begin them, so this worker asks for more a moment
-later."""
+"""Delay before requesting more tasks, so that a thread that just received some can take the GIL and start
+them.
+"""
 _EMPTY_S: Final = 0.05
-"""How long a leader counts as one that has no more, while others have."""
+"""A leader that had no more tasks is skipped for this long, as long as other leaders have some."""
 STUCK_S: Final = 0.1
-"""Tasks wait no longer than twice this behind one that takes longer than those before it."""
+"""Interval between checks for unusually slow tasks. Tasks queued behind one wait at most twice this long."""
 _REFRESH_S: Final = 0.05
-"""How often this process looks for partitions that it does not know yet."""
+"""Interval between metadata refreshes after receiving tasks from a partition that this process does not know
+yet.
+"""
 _SURPLUS_KEPT: Final = 10
-"""So many times as many tasks as needed may stay here, while there are others for everybody."""
+"""While the brokers have enough tasks for all workers, a worker may keep a surplus of up to this multiple of
+its prefetch target.
+"""
 _UNSETTLED_WARN: Final = 10_000
 _safe_until: Final = attrgetter("_safe_until")
 
 
 class Returns(Protocol):
-    """Takes tasks that this process does not begin."""
+    """The callbacks through which the worker disposes of tasks that it will not start."""
 
     def not_begun(self, task: Task, delay_ms: int) -> None:
-        """Give a task back."""
+        """Release a task without counting an attempt."""
 
     def records_removed(self, partition: int, tasks: Runs, newest_term: int) -> None:
-        """There are no records at these offsets any more, so these tasks are finished."""
+        """Acknowledge tasks whose records no longer exist."""
 
     def worn_out(self, task: Task) -> None:
-        """A task has had too many attempts. Whoever tried it did not live to say why."""
+        """Dead-letter a task that has no attempts left, because its workers were lost before they could
+        report a failure.
+        """
 
     def worker_lost(self, worker: str) -> None:
-        """Another worker was lost, perhaps amid a transaction."""
+        """Handle the loss of another worker, which may have left a transaction open."""
 
 
 class _Link:
-    """What is asked of one broker."""
+    """The state of the worker's task requests to one broker."""
 
     __slots__ = (
         "connection",
@@ -104,30 +113,34 @@ class _Link:
     def __init__(self, connection: RpcConnection) -> None:
         self.connection = connection
         self.partitions: list[int] = []
-        """Those that it leads."""
+        """The partitions that this broker leads."""
         self.has_more = True
         self.empty_at = 0.0
         self.number = 0
-        """Of the newest request; 0: it is answered."""
+        """The sequence number of the latest request, or 0 once its response has arrived."""
         self.room = 0
-        """What that request wants."""
+        """The number of tasks that the latest request asked for."""
         self.waits = False
-        """Whether it waits for new tasks."""
+        """Whether the latest request is a long poll or is overdue, so other brokers may be asked
+        meanwhile.
+        """
         self.told: set[int] = set()
-        """Partitions whose leader knows what this worker has."""
+        """The partitions for which this broker already knows which tasks the worker holds."""
         self.timer: asyncio.TimerHandle | None = None
 
 
 class Worker:
-    """The tasks that one process has of a queue. Everything runs on the event loop, if nothing else is said.
+    """Fetches and tracks the tasks that one process holds from a queue.
+
+    Methods run on the event loop unless stated otherwise.
 
     Args:
-        cluster: the client.
-        topic: whose records are the tasks.
+        cluster: the cluster client.
+        topic: the topic that holds the tasks.
         config: the queue's settings.
-        returns: takes what this process does not begin.
-        owner: of the tasks.
-        call_soon: runs a callback on the loop, from any thread.
+        returns: disposes of tasks that this process will not start.
+        owner: the queue to which tasks report their outcomes.
+        call_soon: schedules a callback on the event loop, and may be called from any thread.
     """
 
     def __init__(
@@ -142,18 +155,24 @@ class Worker:
     ) -> None:
         self.id: Final = cluster.runtime.random.randbytes(12).hex()
         self.held: dict[int, dict[int, tuple[int, int, ref[Task]]]] = {}
-        """Partition -> offset -> (term of the record, how often the task has failed, task), for all that
-        others must not get. Somebody else has to keep the task itself: if nobody does, it goes to others."""
+        """The tasks leased to this worker, as partition -> offset -> (record's Raft term, failed attempts,
+        task). The reference to the task is weak, so a task that user code drops is garbage-collected and
+        retried.
+        """
         self.given_back: dict[tuple[int, int], object] = {}
-        """(partition, offset) -> what is held of a task that was returned, until its leader has noted it. A
-        new leader must not hear that this worker has it: nobody would ever tell it the contrary."""
+        """Maps (partition, offset) to the ``held`` entry of each returned task, until its leader confirms the
+        return. These tasks must not be claimed at a new leader, because nothing would ever release them
+        again.
+        """
         self.call_soon = call_soon
         self._has_rate = bool(config.rate_limit or config.key_rate_limit)
         self.chunk_max: Final = CHUNK_MAX if config.retries and not self._has_rate else 1
-        """If this process dies, each task of a chunk will have had an attempt, begun or not. So it takes
-        none ahead that has only one; nor if tasks have to begin when they are given out."""
+        """Maximum number of tasks per chunk. It is 1 without retries, because a crash can cost every task in
+        a chunk an attempt, started or not. It is also 1 with a rate limit, because tasks must then start when
+        delivered.
+        """
         self.takes_results = False
-        """Whether leaders take a result with the end of its task."""
+        """Whether the leaders accept results together with acknowledgements."""
         self.topic_id: Final = topic.topic_id
         self._cluster = cluster
         self._topic = topic
@@ -164,22 +183,26 @@ class Worker:
         self.marks: Final = Marks(cluster, topic, config.group, self.id, self._report, self._is_held)
         self._clock_s = cluster.runtime.clock_s
         self._doubtful: set[Task] = set()
-        """Tasks for takers that wait, of which their leader is asked whether they are still this worker's."""
+        """Tasks that may already have been redelivered. They are withheld from receivers until their leader
+        confirms that this worker still holds them.
+        """
         self._looks: asyncio.TimerHandle | None = None
-        """Looks whether takers may get tasks again that have too many open ones."""
+        """Timer that checks whether receivers blocked by their backlog limit may get tasks again."""
         self._expects_priorities = config.order == "priority"
         self._returns = returns
         self._owner = owner
         self._loop = asyncio.get_running_loop()
         self._ready: deque[Task] = deque()
-        """Tasks that no taker has yet."""
+        """Fetched tasks that have not been handed to a receiver yet."""
         self._takers: dict[ref[Taker], None] = {}
-        """All that have asked. No WeakSet: threads that drop theirs would change it while it is read."""
+        """Every receiver that has asked for tasks. This is not a WeakSet, because a thread that drops its
+        receiver would modify the set during iteration.
+        """
         self._waiting: dict[Taker, None] = {}
         self._links: dict[RpcConnection, _Link] = {}
         self._seeking: set[PartitionView] = set()
         self._suspects = 0
-        """How many of the held tasks have failed before."""
+        """The number of held tasks that have failed before."""
         self._numbers = 0
         self._turn = 0
         self._failures = 0
@@ -188,21 +211,21 @@ class Worker:
         self._is_full = False
         self._has_warned = False
         self._pause: asyncio.TimerHandle | None = None
-        """After an error: until then nothing is asked."""
+        """Backoff timer after an error. No tasks are requested until it fires."""
         self._watch: asyncio.TimerHandle | None = None
-        """Looks for tasks that wait behind a long one."""
+        """Timer that checks for tasks stuck behind a slow one."""
         self._asks_soon: asyncio.TimerHandle | None = None
-        """Calls :meth:`update` after all takers have got tasks."""
+        """Timer that calls :meth:`update` shortly after all receivers have been given tasks."""
         cluster.leaders_changed[self._leaders_changed] = None
 
-    # -- takers ----------------------------------------------------------------------------------------------
+    # -- receivers -------------------------------------------------------------------------------------------
 
     def ask(self, taker: Taker) -> None:
-        """Give the taker tasks when there are some."""
+        """Register a receiver as waiting, and hand it tasks as soon as there are any."""
         if taker.chunk.is_doubtful:
             self._keep(taker.chunk.take_back())
         if taker.chunk.at < len(taker.chunk.tasks) or taker.error is not None:
-            taker.tell()  # it was interrupted when it asked before
+            taker.tell()  # the receiver's previous wait was interrupted before it saw the response
             return
         if self._is_closed:
             taker.error = Closed("the queue is closed")
@@ -211,7 +234,8 @@ class Worker:
         if self._is_stopped:
             taker.tell()
             return
-        taker._worker = self  # it may come from that of a former topic
+        # The receiver may have belonged to the worker of a deleted topic with the same name.
+        taker._worker = self
         taker.come_back(self._loop.time())
         if not taker.allowed and self._looks is None:
             self._looks = self._loop.call_later(LOOK_S, self._look_at_open_tasks)
@@ -232,7 +256,7 @@ class Worker:
             self._looks = self._loop.call_later(LOOK_S, self._look_at_open_tasks)
 
     def stop_asking(self, taker: Taker) -> None:
-        """The taker does not wait any more."""
+        """Remove a receiver from those waiting for tasks."""
         self._waiting.pop(taker, None)
         self.update()
 
@@ -243,11 +267,13 @@ class Worker:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether somebody waits for tasks."""
+        """Whether any receiver is waiting for tasks."""
         return bool(self._waiting)
 
     def put_back(self, chunk: Chunk) -> None:
-        """A taker is gone, and has not begun all of its tasks: others here get them."""
+        """Take back the unstarted tasks of a receiver that has gone away, and offer them to the other
+        receivers.
+        """
         if self._is_closed:
             return
         self._keep(chunk.take_back())
@@ -255,8 +281,7 @@ class Worker:
         self._give_back_surplus()
 
     def hold(self, *, is_full: bool) -> None:
-        """Take no tasks for now, because the results of others take too much memory until they are written;
-        or go on."""
+        """Pause or resume taking tasks, depending on whether unwritten results are using too much memory."""
         if is_full != self._is_full:
             self._is_full = is_full
             for taker in filter(None, (each() for each in list(self._takers))) if is_full else ():
@@ -266,7 +291,9 @@ class Worker:
             self.update()
 
     def stop(self) -> None:
-        """Take no more tasks, and give back those that are not begun. Whoever waits is woken without any."""
+        """Stop taking tasks, release the unstarted ones, and wake all waiting receivers without giving them
+        any.
+        """
         self._is_stopped = True
         for taker in filter(None, (each() for each in list(self._takers))):
             self._keep(taker.chunk.take_back())
@@ -303,7 +330,11 @@ class Worker:
                     self._watch = self._loop.call_later(STUCK_S, self._look_for_stuck)
 
     def _give(self, taker: Taker, tasks: list[Task]) -> None:
-        """The first task is reported as begun. The taker marks each further one itself, if it can."""
+        """Hand a chunk to a receiver, and report its first task as started.
+
+        The receiver reports each further task itself if direct connections are available. Otherwise all are
+        reported now.
+        """
         partitions = {task.partition for task in tasks if task._safe_until < math.inf}
         able = [self.marks.can_mark(each) for each in partitions] if taker.marks and len(tasks) > 1 else []
         if None in able:
@@ -320,7 +351,7 @@ class Worker:
         return held is not None and held[2]() is task
 
     def _reported(self, tasks: list[Task], refused: Runs | None) -> None:
-        if refused is None:  # whoever leads by now has to hear of all that is here
+        if refused is None:  # The report failed, so claim all held tasks at the partition's current leader.
             for link in self._links.values():
                 link.told.discard(tasks[0].partition)
             self.update()
@@ -331,7 +362,7 @@ class Worker:
             self.lose(tasks[0].partition, Runs.of(lost))
 
     def _confirmed(self, tasks: list[Task], refused: Runs | None) -> None:
-        """A leader has said which of these tasks are still this worker's."""
+        """Handle a leader's response about which of these unconfirmed tasks this worker still holds."""
         self._doubtful.difference_update(tasks)
         if self._is_closed:
             return
@@ -347,7 +378,7 @@ class Worker:
         self.update()
 
     def _look_for_stuck(self) -> None:
-        """Others get what waits here behind a long task."""
+        """Take back tasks that are queued behind a slow one, and pass them to other receivers or workers."""
         self._watch = None
         if self._is_closed:
             return
@@ -366,12 +397,14 @@ class Worker:
             self._watch = self._loop.call_later(STUCK_S, self._look_for_stuck)
 
     def _keep(self, tasks: list[Task]) -> None:
-        """Others here may begin these first."""
+        """Put these tasks at the front of the ready queue, so that they are handed out next."""
         self._ready.extendleft(reversed([task for task in tasks if not task.is_lost and not task.is_over]))
 
     def _room(self) -> int:
-        """How many more tasks this process wants. If one may have killed its last worker, it gets no company
-        that is not needed at once."""
+        """Return how many more tasks this process wants. A negative number means that it has a surplus.
+
+        Nothing is prefetched while the worker holds a task that may have crashed its previous worker.
+        """
         if self._is_full or self._is_stopped:
             return -len(self._ready)
         wanted = sum(taker.wanted for taker in self._waiting)
@@ -390,8 +423,10 @@ class Worker:
         return min(ahead, 2 * CHUNK_MAX)
 
     def _give_back_surplus(self) -> None:
-        """What nobody will begin soon goes to other processes. While there is more for them anyway, that is
-        worth it only if it takes long."""
+        """Release tasks that no receiver will start soon.
+
+        While the brokers still have tasks for other workers, this is only worthwhile for a large surplus.
+        """
         if not self._ready:
             return
         surplus = -self._room()
@@ -409,7 +444,7 @@ class Worker:
             self.update()
 
     def update(self) -> None:
-        """Ask whom it makes sense to ask now."""
+        """Send whichever task requests, claims and heartbeats the current state calls for."""
         if self._asks_soon is not None:
             self._asks_soon.cancel()
             self._asks_soon = None
@@ -428,7 +463,8 @@ class Worker:
                     waits = not any(each.has_more for each in self._links.values())
                     self._send(link, min(room, 2 * CHUNK_MAX), WAIT_MS if waits else 0, untold)
             elif untold or (link.number and link.room and not wants and not ahead):
-                # it has to know what is here, or need not look for more
+                # Tell the broker which tasks are held, or cancel a request for tasks that are no longer
+                # wanted.
                 self._send(link, 0, WAIT_MS if self._has_tasks_of(link) else 0, untold)
             elif not link.number and link.timer is None and self._has_tasks_of(link):
                 link.timer = self._loop.call_later(_SIGN_S, self._give_sign, link)
@@ -454,12 +490,14 @@ class Worker:
                 self._drop(link)
 
     def _choose(self, now: float) -> list[_Link]:
-        """One broker that may have more, each in its turn; all, if none has."""
+        """Choose the brokers to ask for tasks: one that may have more, in round-robin order, or all if none
+        has more.
+        """
         links = list(self._links.values())
         if not any(link.has_more for link in links):
             return links
         if any(link.number and link.room and not link.waits for link in links):
-            return []  # one at a time
+            return []  # ask only one broker at a time
         able = [
             link
             for link in links
@@ -527,7 +565,9 @@ class Worker:
                 self.reports.progress(task)
 
     def _is_late(self, link: _Link, ends_at: float) -> None:
-        """A broker should have answered by now. Others need not wait for it, and may lead its partitions."""
+        """Handle an overdue response. Let other brokers be asked, refresh the metadata in case leadership has
+        moved, and close the connection at ``ends_at``.
+        """
         if self._loop.time() >= ends_at:
             link.connection.close()
             return
@@ -563,7 +603,7 @@ class Worker:
                 link.timer.cancel()
                 link.timer = None
         if self._is_closed:
-            return  # the goodbye gives back what came too late
+            return  # the leave request sent by close() releases any tasks in this response
         try:
             if error is not None:
                 self._failed(link, error)
@@ -593,14 +633,16 @@ class Worker:
                 self.update()
             elif self._asks_soon is None:
                 self._asks_soon = self._loop.call_later(_BREATH_S, self.update)
-        except Exception as bug:  # a callback of the connection must not raise
+        except Exception as bug:  # a connection callback must not raise
             self.fail(RaftlogError(f"the queue cannot go on: {bug!r}"))
             log.exception("queue %s of topic %s", self._group, self._topic.name)
 
     async def _answered_by_new_partitions(
         self, link: _Link, asked_at: float, response: TakeTasksResponse, payload: memoryview
     ) -> None:
-        """The topic has got more partitions, and their leader gives tasks out before this process knows."""
+        """Process a response with tasks from newly added partitions, once the metadata includes those
+        partitions.
+        """
         count = 1 + max(row.partition for row in response.partitions)
         while len(self._topic.partitions) < count:
             if self._is_closed or self._topic.partitions[0].deleted:
@@ -624,7 +666,8 @@ class Worker:
             if row.tasks:
                 came = True
                 if self._topic.partitions[row.partition].leader != link.connection.peer.broker_id:
-                    self._cluster.refresh_soon([self._topic.name])  # it takes the end of the task
+                    # The cached leader is stale, and the acknowledgements must go to this broker.
+                    self._cluster.refresh_soon([self._topic.name])
                 self._decode(row, payload[at : at + row.length], safe_until)
                 link.told.add(row.partition)
             at += row.length
@@ -634,7 +677,7 @@ class Worker:
                 link.empty_at = self._loop.time()
 
     def _decode(self, row: TakenTasks, frames: memoryview, safe_until: float) -> None:
-        """Make tasks of the records that are this worker's."""
+        """Decode the received batches, and create a task for each record that is leased to this worker."""
         mine, failed = Runs.unpack(row.tasks), dict(row.failed)
         found = self.held.setdefault(row.partition, {})
         now_ms = self._cluster.runtime.wall_ms()
@@ -669,7 +712,7 @@ class Worker:
                     _owner=self._owner,
                     _safe_until=safe_until,
                 )
-                if offset in found:  # a former attempt, whose end the leader has not confirmed yet
+                if offset in found:  # an earlier attempt, whose outcome the leader has not confirmed yet
                     self.lose(row.partition, Runs.of((offset,)))
                 found[offset] = term, times, ref(task)
                 self._suspects += times > 0
@@ -692,26 +735,29 @@ class Worker:
             )
 
     def _read_headers(self, task: Task) -> int:
-        """Returns when the task is due. Its leader has waited for that by a clock of its own."""
+        """Return the time at which the task is due, and warn once if it has a priority that will be ignored.
+
+        The leader has already waited for the due time, but by its own clock.
+        """
         if not self._expects_priorities and priority_of(task.headers):
             self._expects_priorities = True
             log.warning('tasks of %s have priorities, which count only with order="priority"', task.topic)
         return due_ms(task.headers)
 
     def lose(self, partition: int, tasks: Runs) -> None:
-        """These are not this worker's any more."""
+        """Mark these tasks as lost, because this worker no longer holds them."""
         for _, _, find in self.forget(partition, tasks):
             task = find()
             if task is not None:
                 task.is_lost = True
 
     def lose_all(self) -> None:
-        """No task is this worker's any more."""
+        """Mark all of this worker's tasks as lost."""
         for partition, tasks in self.held.items():
             self.lose(partition, Runs.of(tasks))
 
     def forget(self, partition: int, tasks: Runs) -> list[tuple[int, int, ref[Task]]]:
-        """This worker does not have these tasks any more. Returns those that it had."""
+        """Remove these tasks from ``held``, and return the entries that were removed."""
         held = self.held.get(partition, {})
         if tasks.size <= len(held):
             found = [held.pop(offset) for offset in tasks.offsets() if offset in held]
@@ -723,7 +769,7 @@ class Worker:
         return found
 
     def _refused(self, link: _Link, partition: int, error: RaftlogError) -> None:
-        """Another broker leads a partition, or the tasks of it cannot be read now."""
+        """Handle an error for one partition, such as a leader change or a failed read."""
         link.told.discard(partition)
         if isinstance(error, NotLeader):
             view = self._topic.partitions[partition]
@@ -745,7 +791,7 @@ class Worker:
             self.fail(error)
 
     def _rest(self) -> None:
-        """Ask again a moment later."""
+        """Back off before sending further requests."""
         self._failures += 1
         if self._pause is None:
             delay = BACKOFF.delay(self._failures, self._cluster.runtime.random)
@@ -755,18 +801,21 @@ class Worker:
         self._pause = None
         self.update()
 
-    # -- the end ---------------------------------------------------------------------------------------------
+    # -- shutdown --------------------------------------------------------------------------------------------
 
     def fail(self, error: RaftlogError) -> None:
-        """There will be no more tasks: tell those who wait. Whoever asks again tries again. If the topic was
-        deleted they are only woken, and find out themselves whether another one has its name."""
+        """Wake all waiting receivers with this error. A receiver that asks again triggers a new attempt.
+
+        If the topic was deleted, wake them without the error, so that they check whether it has been
+        recreated.
+        """
         waiting, self._waiting = self._waiting, {}
         for taker in waiting:
             taker.error = None if self.is_outdated else error
             taker.tell()
 
     async def close(self) -> None:
-        """Give back what is not begun, and say goodbye to all brokers."""
+        """Tell all brokers that this worker is leaving, which releases the tasks that it still holds."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -788,5 +837,6 @@ class Worker:
             for each in late:
                 each.cancel()
             for each in done:
-                each.exception()  # then the brokers notice by themselves
+                # Ignore errors: a broker that misses the request detects the lost worker on its own.
+                each.exception()
         self.lose_all()
