@@ -1,6 +1,6 @@
-"""``log.process``: consume, transform, produce and commit, in a loop.
+"""Implements ``log.process``: a loop that consumes, transforms, produces and commits.
 
-Begin with ``process_loop``, which is the loop itself. It takes records from a ``source``, and ``transformer``
-calls the function for them. ``thread_processing`` runs the loop for the blocking Log, ``aio_processing`` for
-``raftlog.aio``, and ``raftlog.actors.processors`` in Ray actors.
+Start with ``process_loop``, which contains the loop itself. It takes records from a ``source``, and
+``transformer`` calls the user's function on them. The loop is run by ``thread_processing`` for the blocking
+Log, by ``aio_processing`` for ``raftlog.aio``, and by ``raftlog.actors.processors`` in Ray actors.
 """

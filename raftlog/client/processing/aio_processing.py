@@ -1,4 +1,4 @@
-"""``log.process`` of ``raftlog.aio``: one worker, as a task of the running event loop."""
+"""Implements ``log.process`` for ``raftlog.aio``, with one worker that runs as an asyncio task."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from raftlog.record.types import Record
 
 
 class AioProcessing:
-    """As :class:`raftlog.Processing`, on the loop on which it was started.
+    """The asyncio version of :class:`raftlog.Processing`, bound to the event loop on which it was started.
 
     Args:
-        cluster: the client of that loop.
-        work: what the loop is to do.
-        function: called with one record at a time. It may be asynchronous. If it is not, it is called on the
-            event loop, and should be short.
-        make_source: makes the source of its records.
+        cluster: the cluster client of that event loop.
+        work: the arguments of ``log.process``.
+        function: called with one record at a time. It may be asynchronous. A regular function runs on the
+            event loop, and should return quickly.
+        make_source: creates the source of the records.
     """
 
     def __init__(
@@ -42,25 +42,25 @@ class AioProcessing:
 
     @property
     def closed(self) -> bool:
-        """The same as :meth:`done`."""
+        """Whether the worker has ended, like :meth:`done`."""
         return self.done()
 
     @property
     def stats(self) -> ProcessStats:
-        """As :attr:`raftlog.Processing.stats`."""
+        """The worker's counters so far. See :attr:`raftlog.Processing.stats`."""
         return self._loop.stats
 
     def done(self) -> bool:
-        """As :meth:`raftlog.Processing.done`."""
+        """Return whether the worker has ended. See :meth:`raftlog.Processing.done`."""
         return self._run.done()
 
     async def wait(self, timeout: float | None = None) -> ProcessStats:
-        """As :meth:`raftlog.Processing.wait`."""
+        """Wait until the worker has ended. See :meth:`raftlog.Processing.wait`."""
         await asyncio.wait([self._run], timeout=timeout)
         return outcome(self._run, timeout)
 
     async def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
-        """As :meth:`raftlog.Processing.stop`."""
+        """Stop the worker after its current batch. See :meth:`raftlog.Processing.stop`."""
         self._loop.stop()
         try:
             return await self.wait(timeout)
@@ -69,10 +69,10 @@ class AioProcessing:
             raise
 
     async def close(self) -> None:
-        """As :meth:`raftlog.Processing.close`."""
+        """Stop the worker, and log its error instead of raising it. See :meth:`raftlog.Processing.close`."""
         try:
             await self.stop()
-        except Exception as failure:  # noqa: BLE001  an error of the user's function may have ended it
+        except Exception as failure:  # noqa: BLE001  the user's function may have raised anything
             log_failure(failure)
 
     async def __aenter__(self) -> Self:

@@ -1,9 +1,10 @@
-"""Dead letters: the records for which the function of ``log.process`` keeps raising, and the topics that they
-go to.
+"""Builds dead letters and manages dead-letter topics.
 
-Whatever is in a topic can become one. If the dead-letter topic refused a record, every worker that comes to
-it would end there. So its limit is raised, and if that does not help, the letter only says where the record
-is.
+A *dead letter* is a copy of a record for which the user's function keeps raising, with headers that say why.
+
+It must be possible to dead-letter any record, since a rejection by the dead-letter topic would stop every
+worker that reaches that record. If a dead letter is too large, the topic's size limit is therefore raised. If
+that is not enough, the dead letter stores only the record's location.
 """
 
 from __future__ import annotations
@@ -28,27 +29,29 @@ from raftlog.record.types import Record
 log = logging.getLogger("raftlog.client")
 
 ERROR_CHARS_MAX: Final = 1_000
-"""How much of an error's text a dead letter has. Some errors quote the whole record."""
+"""Maximum length of the error text in a dead letter. Some errors quote the entire record."""
 EXTRA_BYTES: Final = 16 << 10
-"""By how much a dead letter may be larger than its record."""
+"""Allowance for the headers that make a dead letter larger than its original record."""
 _HEADERS: Final = 6
-"""How many headers a dead letter has besides those of its record."""
+"""The number of headers that a dead letter adds to those of its original record."""
 _LEFT_OUT: Final = "dead.left_out"
 _AUTO_REPLICAS: Final = 3
-"""How many replicas "auto" gives, if there are enough brokers."""
+"""The replication factor that "auto" chooses when there are enough brokers."""
 
 
 def topic_for(source: str) -> str:
-    """The dead-letter topic of a source, unless ``dead_letters`` names one."""
+    """Return the name of the default dead-letter topic for a source topic."""
     return name_with_ending(source, DEAD_ENDING)
 
 
 async def exists(cluster: ClusterClient, name: str) -> bool:
-    """Whether there is such a topic now. To create it, even if it exists, takes a permission that workers
-    need not have.
+    """Return whether the topic currently exists.
+
+    Check this before creating a topic: a create request needs a permission that workers may lack, even if the
+    topic already exists.
 
     Raises:
-        PermissionDenied: the user may not know.
+        PermissionDenied: the user may not describe the topic.
     """
     answer = await cluster.metadata([name], timeout=LOOKUP_TIMEOUT_S)
     raise_refusal(answer, name)
@@ -56,15 +59,20 @@ async def exists(cluster: ClusterClient, name: str) -> bool:
 
 
 async def replicas_as(cluster: ClusterClient, sources: Sequence[str]) -> int | str:
-    """The ``replication_factor`` of a topic that must not be lost sooner than these. It is "auto" unless one
-    of them has more replicas than that gives: then the controller adds replicas when brokers come."""
+    """Return a ``replication_factor`` that makes a new topic at least as durable as these source topics.
+
+    Prefer "auto", which lets the controller add replicas as brokers join. Return a number only if a source
+    has more replicas than "auto" would give.
+    """
     answer = await cluster.metadata(list(sources), timeout=LOOKUP_TIMEOUT_S)
     most = max((len(each.replicas) for topic in answer.topics for each in topic.partitions), default=0)
     return most if most > _AUTO_REPLICAS else "auto"
 
 
 def dead_letter(record: Record, topic: str, group: str, error: BaseException, attempts: int) -> Output:
-    """The record as it is, with headers that say why it is dead."""
+    """Build a dead letter: a copy of the record, with extra headers that give its origin and why it
+    failed.
+    """
     why = {
         "topic": record.topic,
         "partition": record.partition,
@@ -80,20 +88,22 @@ def dead_letter(record: Record, topic: str, group: str, error: BaseException, at
 
 
 def text_of(error: BaseException) -> str:
-    """The name of an error, and the beginning of what it says, in characters that a log can write."""
+    """Format an error as its type name and the start of its message, escaping characters that cannot be
+    encoded.
+    """
     name = type(error).__name__
     try:
         return f"{name}: {error}"[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
-    except Exception:  # noqa: BLE001  a user's error may not be able to say what it is
+    except Exception:  # noqa: BLE001  str() of a user's exception may raise
         return name
 
 
 class DeadLetterTopics:
-    """The dead-letter topics of one worker.
+    """Creates and resizes the dead-letter topics of one worker.
 
     Args:
         cluster: the client on whose event loop this runs.
-        sources: the topics whose records may come.
+        sources: the topics whose records may be dead-lettered.
     """
 
     def __init__(self, cluster: ClusterClient, sources: tuple[str, ...]) -> None:
@@ -102,7 +112,7 @@ class DeadLetterTopics:
         self._known: set[str] = set()
 
     async def create(self, name: str) -> None:
-        """Make sure that there is such a topic."""
+        """Create this dead-letter topic if it does not exist."""
         if name in self._known:
             return
         if not await exists(self._cluster, name):
@@ -112,21 +122,22 @@ class DeadLetterTopics:
         self._known.add(name)
 
     def forget(self) -> None:
-        """Look for the topics again: somebody has deleted one."""
+        """Forget which topics are known to exist, because one of them was deleted."""
         self._known.clear()
 
     async def refit(self, letter: Output, record: Record, error: RaftlogError) -> Output:
-        """Do something about a letter that cannot be written.
+        """Fix a rejected dead letter, by raising the topic's size limit, omitting the payload or adding a
+        key.
 
         Args:
-            letter: of this record.
-            error: why it was refused.
+            letter: the dead letter that was built from ``record``.
+            error: the reason why it was rejected.
 
         Returns:
-            What to write now.
+            The dead letter to write on the next attempt.
 
         Raises:
-            RaftlogError: ``error``, if there is nothing left to do.
+            RaftlogError: ``error`` itself, if there is no way to fix the dead letter.
         """
         if isinstance(error, RecordTooLarge):
             if await self._make_room(letter):
@@ -141,8 +152,11 @@ class DeadLetterTopics:
         raise error
 
     async def _make_room(self, letter: Output) -> bool:
-        """Raise the limit of the letter's topic, if that is too low. Somebody may have raised that of its
-        source, and a record that another client has compressed may be larger than both."""
+        """Raise the size limit of the dead-letter topic if it is too low, and return whether it was raised.
+
+        The source topic's limit may have been raised since, and a record that another client compressed can
+        exceed both limits once decompressed.
+        """
         name = letter.topic
         assert name is not None, "a dead letter has a topic"
         wanted = min(max(await self._bytes_max(), _size_of(letter) + EXTRA_BYTES), BATCH_BYTES_LIMIT)
@@ -150,7 +164,8 @@ class DeadLetterTopics:
             return False
         try:
             await Admin(self._cluster).alter_topic(name, {"max_message_bytes": wanted}, CALL_TIMEOUT_S)
-            await self._cluster.metadata([name], timeout=CALL_TIMEOUT_S)  # the producer has to know it, too
+            # refresh the limit that the producer has cached
+            await self._cluster.metadata([name], timeout=CALL_TIMEOUT_S)
         except RaftlogError as error:
             if error.retriable:
                 raise
@@ -159,7 +174,9 @@ class DeadLetterTopics:
         return True
 
     async def _bytes_max(self) -> int:
-        """The largest dead letter: the largest record of any source, and its headers."""
+        """Return the size limit for dead letters: the largest limit of any source topic, plus room for
+        headers.
+        """
         sizes = [await self._limit_of(name) for name in self._sources]
         return min(max(sizes) + EXTRA_BYTES, BATCH_BYTES_LIMIT)
 
@@ -169,13 +186,13 @@ class DeadLetterTopics:
 
 
 def _size_of(letter: Output) -> int:
-    """Bytes of a dead letter, without what encodes their lengths."""
+    """Return the size of a dead letter's key, value and headers, excluding length prefixes."""
     headers = sum(len(name.encode()) + len(value or b"") for name, value in letter.headers)
     return len(letter.value or b"") + len(letter.key or b"") + headers
 
 
 def why_dead(letter: Record) -> dict[str, str]:
-    """What :func:`dead_letter` has added to a record, by the names that follow ``dead.``."""
+    """Return the headers that :func:`dead_letter` added, keyed by name without the ``dead.`` prefix."""
     return {
         name.removeprefix("dead."): (value or b"").decode(errors="replace")
         for name, value in letter.headers
@@ -184,8 +201,11 @@ def why_dead(letter: Record) -> dict[str, str]:
 
 
 def revived(letter: Record) -> Output:
-    """The record that has become this dead letter, for the topic from which it came. As a task it is a new
-    one: it is due at once, and its caller's id goes on naming the old one."""
+    """Rebuild the original record from a dead letter, for writing back to its source topic.
+
+    In a queue the record is a new task: it is due immediately, and a caller-supplied id still refers to the
+    old task.
+    """
     headers = tuple(
         each
         for each in letter.headers

@@ -1,5 +1,6 @@
-"""What every handle of ``log.process`` offers, wherever its workers run, and how it tells what they ended
-with."""
+"""The interface of all ``log.process`` handles, wherever their workers run, and helpers that report how a
+worker ended.
+"""
 
 from __future__ import annotations
 
@@ -20,48 +21,49 @@ STOP_S: Final = 30.0
 
 
 class Processing(ABC):
-    """Workers that run in the background, in this process or in Ray actors. Leaving the ``with`` of this
-    handle stops them."""
+    """A handle for the background workers of ``log.process``, which run in this process or in Ray actors.
+    Leaving its ``with`` block stops them.
+    """
 
     @property
     @abstractmethod
     def stats(self) -> ProcessStats:
-        """What all workers together have done so far."""
+        """The combined counters of all workers so far."""
 
     @abstractmethod
     def done(self) -> bool:
-        """Whether all workers have ended."""
+        """Return whether all workers have ended."""
 
     @abstractmethod
     def wait(self, timeout: float | None = None) -> ProcessStats:
         """Block until all workers have ended.
 
         Args:
-            timeout: seconds; None: as long as it takes.
+            timeout: seconds to wait, or None to wait indefinitely.
 
         Raises:
-            RequestTimeout: they are still running, and continue.
+            RequestTimeout: the workers have not ended in time. They keep running.
             RaftlogError: the error that ended a worker.
         """
 
     @abstractmethod
     def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
-        """Let each worker finish its present batch, and end.
+        """Stop each worker after it finishes its current batch.
 
         Args:
-            timeout: seconds that they have for that. Then they are cancelled, and the group's next members
-                process these batches again.
+            timeout: seconds to wait for the workers. After that they are cancelled, and other members of the
+                group process their batches again.
 
         Raises:
-            RequestTimeout: they were cancelled.
+            RequestTimeout: the workers did not stop in time and were cancelled.
             RaftlogError: the error that ended a worker.
         """
 
     def close(self) -> None:
-        """Stop the workers when the Log is closed. The error that ended one is only logged."""
+        """Stop the workers, and log any error instead of raising it. Closing the Log calls this method."""
         try:
             self.stop()
-        except Exception as failure:  # noqa: BLE001  an error of the user's function may have ended it
+        except Exception as failure:  # noqa: BLE001  the user's function may have raised anything
             log_failure(failure)
 
     def __enter__(self) -> Self:
@@ -77,15 +79,15 @@ class Processing(ABC):
 def outcome(
     run: asyncio.Task[ProcessStats] | concurrent.futures.Future[ProcessStats], timeout: float | None
 ) -> ProcessStats:
-    """What a worker returned.
+    """Return a worker's final counters, or raise the error that ended it.
 
     Args:
-        run: the worker.
-        timeout: seconds that the caller has waited, for the message.
+        run: the task or future that runs the worker.
+        timeout: how long the caller has waited, in seconds, for the error message.
 
     Raises:
         RequestTimeout: the worker is still running, or was cancelled.
-        RaftlogError: the error that ended it.
+        RaftlogError: the error that ended the worker.
     """
     if run.cancelled():
         raise RequestTimeout("log.process was cancelled before it had ended", indeterminate=False)
@@ -95,7 +97,7 @@ def outcome(
 
 
 def not_ended(timeout: float | None) -> RequestTimeout:
-    """The error for workers that are still running after ``timeout`` seconds."""
+    """Build the error for workers that are still running after ``timeout`` seconds."""
     return RequestTimeout(f"log.process has not ended within {timeout} s", indeterminate=False)
 
 

@@ -1,4 +1,4 @@
-"""What the function of ``log.process`` returns, and how it is called."""
+"""Calls the user's function for ``log.process``, and converts its return values to output records."""
 
 from __future__ import annotations
 
@@ -12,13 +12,17 @@ from raftlog.record.rows import as_bytes
 from raftlog.record.types import Record
 
 ENDINGS: Final = (KeyboardInterrupt, SystemExit, GeneratorExit, asyncio.CancelledError)
-"""What ends a program or an asyncio task. All else is about the record: a panic of a library in Rust, for
-example, is no ``Exception``."""
+"""Exceptions that end a program or an asyncio task. Any other BaseException is blamed on the record, because
+some failures, such as a panic in a Rust library, do not derive from ``Exception``.
+"""
 
 
 def is_end(error: BaseException) -> bool:
-    """Whether this ends the worker, and is not about its record. A record whose work exits with an error, or
-    awaits something that was cancelled, would do the same to each worker."""
+    """Return whether this exception is a request to stop the worker, rather than a failure of its record.
+
+    Exiting with a nonzero status, or awaiting something that was cancelled, counts as a failure of the
+    record. Otherwise that record would stop every worker in turn.
+    """
     if isinstance(error, SystemExit):
         return not error.code
     if isinstance(error, asyncio.CancelledError):
@@ -33,23 +37,24 @@ def is_end(error: BaseException) -> bool:
 Outputs: TypeAlias = "bytes | Output | Iterable[bytes | Output] | None"
 Function: TypeAlias = Callable[[Record], Outputs]
 Called: TypeAlias = list[Output] | BaseException
-"""What the function returned for a record, or raised."""
+"""The outputs that the function returned for one record, or the exception that it raised."""
 
 
 class WrongResult(TypeError):
-    """The function has returned what can be no output. That is a fault of the program, and not of a
-    record."""
+    """The user's function returned a value that is not a valid output. This is a bug in the program, not a
+    bad record.
+    """
 
 
 class Pair(list[Output]):
-    """The outputs of a function that has returned a tuple of two values. It may have meant (key, value)."""
+    """The outputs of a function that returned a tuple of two byte strings, possibly meant as (key, value)."""
 
 
 def outputs_of(made: Any, record: Record) -> list[Output]:
-    """The outputs that a function has returned. Bytes become an output with the record's key.
+    """Convert the function's return value to a list of outputs. Plain bytes inherit the input record's key.
 
     Raises:
-        WrongResult: the function has returned something else.
+        WrongResult: the value has an unsupported type.
     """
     if made is None:
         return []
@@ -71,8 +76,9 @@ def outputs_of(made: Any, record: Record) -> list[Output]:
 
 
 class _TakesErrors:
-    """Ends calls of user code. What it raises is about one record, and becomes the last result, unless it is
-    one of ``endings``."""
+    """A context manager that catches an exception from user code and appends it to ``called``, unless its
+    type is in ``endings``.
+    """
 
     __slots__ = ("_called", "_endings")
 
@@ -91,8 +97,11 @@ class _TakesErrors:
 
 
 def call_all(function: Function, records: Iterable[Record], called: list[Called]) -> None:
-    """Call the function for one record after another, until it raises, and add to ``called`` what came of
-    it. On a thread of its own nobody else raises anything, so ``sys.exit`` is about the record, too."""
+    """Call the function for each record until it raises, and append each result or exception to ``called``.
+
+    This runs on a dedicated thread, where only the function can raise, so even ``sys.exit`` is blamed on the
+    record.
+    """
     with _TakesErrors(called, ()):
         for record in records:
             called.append(outputs_of(function(record), record))
@@ -101,7 +110,7 @@ def call_all(function: Function, records: Iterable[Record], called: list[Called]
 async def await_all(
     function: Callable[[Record], Any], records: Iterable[Record], called: list[Called]
 ) -> None:
-    """As :func:`call_all`, for a function that may be asynchronous."""
+    """Call the function for each record like :func:`call_all`, and await its result if that is awaitable."""
     with _TakesErrors(called, ENDINGS):
         for record in records:
             made = function(record)

@@ -1,4 +1,4 @@
-"""The source of ``log.process`` whose workers share partitions: a consumer in a group."""
+"""Feeds ``log.process`` from a consumer group, so that workers share partitions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftlog.record.types import Record, TopicPartition
 
 
 class PartitionSource:
-    """A :class:`~raftlog.client.processing.source.Source` that finishes records by committing positions."""
+    """A :class:`~raftlog.client.processing.source.Source` that finishes records by committing offsets."""
 
     def __init__(self, cluster: ClusterClient, work: Work) -> None:
         self._cluster = cluster
@@ -24,15 +24,16 @@ class PartitionSource:
         self._config = work.config
         self._consumer: Consumer
         self._given_up: set[TopicPartition] = set()
-        """Partitions that this worker has given up since the last poll."""
+        """Partitions that were revoked from this worker, or lost, during the latest poll."""
         self._committed: dict[TopicPartition, tuple[int, int]] = {}
-        """The positions that transactions of this worker have committed, of the partitions that it has had
-        since. They need not be committed again."""
+        """The offsets that this worker's transactions have committed, for partitions that it has owned ever
+        since. They need not be committed again.
+        """
         self._staged: dict[TopicPartition, tuple[int, int]] = {}
-        """Those of the newest transaction."""
+        """The offsets included in the latest transaction."""
 
     async def open(self, stack: AsyncExitStack) -> None:
-        """See the protocol."""
+        """Create the consumer, and register its cleanup on ``stack``."""
         work = self._work
         config = work.consumer_config(on_revoked=self._give_up, on_lost=self._give_up)
         self._consumer = await stack.enter_async_context(Consumer(self._cluster, work.source, config))
@@ -46,7 +47,7 @@ class PartitionSource:
             self._committed.pop(each, None)
 
     async def take(self) -> list[Record]:
-        """The next batch: the records that are there, and those that come within ``batch_ms``."""
+        """Return the next batch: the records available now, plus those that arrive within ``batch_ms``."""
         config = self._config
         records = await self._poll(POLL_S, config.batch_records)
         clock = asyncio.get_running_loop().time
@@ -55,9 +56,8 @@ class PartitionSource:
             if sum(len(each.value or b"") for each in records) >= config.batch_bytes:
                 break
             more = await self._poll(deadline - clock(), config.batch_records - len(records))
-            if (
-                self._given_up and config.semantics != "at-most-once"
-            ):  # the partition's next member reads them
+            if self._given_up and config.semantics != "at-most-once":
+                # Drop the records of revoked partitions, because their new owner reads them again.
                 records = [each for each in records if (each.topic, each.partition) not in self._given_up]
             records += more
         return records
@@ -69,34 +69,44 @@ class PartitionSource:
     async def transform(
         self, records: list[Record], transformer: Transformer
     ) -> AsyncGenerator[list[Item[Record]], None]:
-        """All at once: the positions are behind the whole batch."""
+        """Transform the whole batch and yield it as one part, because the consumer's positions are already
+        past all of it.
+        """
         items = [Item(record) for record in records]
         await transformer.transform(items)
         yield items
 
     async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> Refused | None:
-        """Records of partitions have none."""
+        """Do nothing, because only the tasks of a queue have results."""
         return None
 
     def finish_in(self, producer: Producer, done: Sequence[Item[Record]]) -> None:
-        """The positions are staged with the commit itself: the consumer is not polled before that."""
+        """Add the consumer's offsets to the producer's open transaction. They are sent with the commit
+        itself, and the consumer is not polled before then.
+        """
         positions = self._consumer.positions_for_commit()
         self._staged = {each: at for each, at in positions.items() if self._committed.get(each) != at}
         producer._manager.stage(self._consumer.member, self._staged)
 
     async def finish(self, done: Sequence[Item[Record]]) -> None:
-        """See the protocol."""
+        """Commit the offsets in at-least-once mode. In exactly-once mode, note that the transaction has
+        committed them.
+        """
         if self._config.semantics == "exactly-once":
             self._committed |= self._staged
         elif self._config.semantics == "at-least-once":
             await self._consumer.commit()
 
     async def give_back(self, left: Sequence[Item[Record]], pause_s: float) -> None:
-        """Go back to the committed positions."""
+        """Sleep for ``pause_s`` seconds, then rewind to the committed offsets, except in at-most-once
+        mode.
+        """
         await asyncio.sleep(pause_s)
         if self._config.semantics != "at-most-once":
             await self._consumer.seek_to_committed()
 
     async def is_over(self) -> bool:
-        """See the protocol."""
+        """Return whether the consumer has reached the end offsets that the partitions had when it was
+        opened.
+        """
         return self._consumer._core.all_stopped()

@@ -7,13 +7,14 @@
       |            | write a dead letter            | a step fails
       +---------------- give the records back ------+
 
-A :class:`~raftlog.client.processing.source.Source` has the records. With *exactly-once*, one transaction
-writes the outputs and dead letters and finishes the records. It begins when ``fn`` has returned for them. So
-slow user code keeps no transaction open, and nothing has to be undone if it raises. With *at-least-once*, all
-outputs are acknowledged before the records are finished. With *at-most-once*, taking has finished them.
+A :class:`~raftlog.client.processing.source.Source` supplies the records. To *finish* a record is to commit
+its offset or acknowledge its task. With *exactly-once*, one transaction writes the outputs and dead letters
+and finishes the records. The transaction begins only after ``fn`` has returned, so slow user code does not
+keep it open, and nothing has to be undone if ``fn`` raises. With *at-least-once*, all outputs are
+acknowledged before the records are finished. With *at-most-once*, records are finished when they are taken.
 
-The loop is asynchronous. Its caller decides how ``fn`` is called: on a thread of its own for the blocking
-Log, and on the event loop for ``raftlog.aio``.
+The loop is asynchronous. Its caller decides how ``fn`` is called: on a dedicated thread for the blocking Log,
+and on the event loop for ``raftlog.aio``.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ def describe_work(
     until: str | None,
     settings: Mapping[str, Any],
 ) -> Work:
-    """Check the arguments of ``log.process``.
+    """Validate the arguments of ``log.process``, and return them as a :class:`Work`.
 
     Raises:
         ConfigError, InvalidTopic.
@@ -75,12 +76,12 @@ def describe_work(
 
 
 def _check_function(fn: object) -> None:
-    """Refuse what would raise for every record, however it is."""
+    """Reject an ``fn`` that cannot be called with one record, since it would fail for every record."""
     if not callable(fn):
         raise ConfigError(f"fn={fn!r} cannot be called")
     try:
         signature = inspect.signature(fn, follow_wrapped=False)
-    except (TypeError, ValueError):  # some functions in C have none
+    except (TypeError, ValueError):  # some C functions have no inspectable signature
         return
     try:
         signature.bind(None)
@@ -93,9 +94,9 @@ class ProcessLoop:
 
     Args:
         cluster: the client on whose event loop everything runs.
-        work: what to do.
-        source: of the records.
-        call: see :class:`~raftlog.client.processing.transformer.Transformer`.
+        work: the arguments of ``log.process``.
+        source: supplies the records.
+        call: calls the user's function; see :class:`~raftlog.client.processing.transformer.Transformer`.
     """
 
     def __init__(self, cluster: ClusterClient, work: Work, source: Source[Any], call: Call) -> None:
@@ -109,19 +110,20 @@ class ProcessLoop:
         self._dead_letter_topics = DeadLetterTopics(cluster, work.source)
         self._has_begun = False
         self._failures = 0
-        """How many steps have failed since a batch was written, or there was none."""
+        """The number of consecutive failures, for backoff. A written batch or an empty poll resets it."""
         self._warned_at = 0
 
     def stop(self) -> None:
-        """End after the present batch. Runs on the event loop."""
+        """Make the loop end after the current batch. Must be called on the event loop."""
         self._stopping.set()
 
     async def run(self) -> ProcessStats:
-        """Process batches until stopped, or until all records that were there at the beginning are processed.
+        """Process batches until stopped or, with ``until="end"``, until all records present at the start are
+        processed.
 
         Raises:
-            RaftlogError: another attempt would not help, for example because another worker has the same
-                name, or a topic was deleted.
+            RaftlogError: the error cannot be fixed by retrying, for example because another worker has the
+                same transactional id or a topic was deleted.
         """
         failures = 0
         while not self._stopping.is_set():
@@ -129,10 +131,10 @@ class ProcessLoop:
                 await self._run()
             except RaftlogError as error:
                 if self._has_begun or not error.retriable:
-                    if not isinstance(error, Closed):  # perhaps nobody calls wait()
+                    if not isinstance(error, Closed):  # log it, because the user may never call wait()
                         log.warning("group %s: a worker of log.process ends: %s", self._work.group, error)
                     raise
-                # a worker that is restarted while the cluster is down waits for it, as running workers do
+                # A worker that starts while the cluster is down waits for it, just as running workers do.
                 failures += 1
                 log.info("group %s: a worker cannot begin yet: %s", self._work.group, error)
                 await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
@@ -142,7 +144,9 @@ class ProcessLoop:
         return self.stats
 
     def _warn_if_all_failed(self) -> None:
-        """Then the fault is hardly that of the records."""
+        """Warn if every record so far was dead-lettered, which suggests a bug in the function rather than bad
+        records.
+        """
         if self.stats.dead_letters == self.stats.records_in > self._warned_at:
             self._warned_at = self.stats.records_in
             log.warning(
@@ -185,7 +189,9 @@ class ProcessLoop:
                     self._failures = 0
 
     async def _try_again(self, items: _Items, error: RaftlogError) -> None:
-        """Give the records back, if another attempt may help."""
+        """Return the records to the source for another attempt, or re-raise the error if retrying cannot
+        help.
+        """
         if error.fatal or not (error.retriable or error.abortable or isinstance(error, DeliveryFailed)):
             raise error
         log.info("group %s: a batch is processed again: %s", self._work.group, error)
@@ -194,7 +200,9 @@ class ProcessLoop:
         await self._source.give_back(items, BACKOFF.delay(self._failures, self._cluster.runtime.random))
 
     async def _end(self, producer: Producer, items: _Items) -> None:
-        """Write what has become of these records."""
+        """Write the outputs and dead letters of these records, finish the records, and update the
+        counters.
+        """
         self._step("transformed")
         await self._write(producer, items)
         await self._source.finish(items)
@@ -255,7 +263,7 @@ class ProcessLoop:
         return refused
 
     async def _wait_for_outcome(self, txn: Transaction) -> None:
-        """Commit again until the outcome of the transaction is known."""
+        """Retry the commit until the outcome of the transaction is known."""
         while True:
             try:
                 await txn.commit()
@@ -265,7 +273,9 @@ class ProcessLoop:
                 return
 
     async def _send(self, producer: Producer, items: _Items) -> Refused | None:
-        """Send the outputs of all records. Returns the first record with an output that can never be sent."""
+        """Send the outputs of all records. If one is permanently rejected, stop and return its record and the
+        error.
+        """
         sink = self._work.sink
         for item in items:
             topic = None

@@ -1,7 +1,7 @@
-"""Where the loop of ``log.process`` gets its records, and says that they are processed.
+"""The interface through which ``log.process`` gets its records and marks them as processed.
 
-There are two sources: a group's partitions (``partition_source``), and the tasks of a queue
-(``raftlog.client.queue.task_source``).
+There are two implementations: one reads a consumer group's partitions (``partition_source``), and the other
+takes tasks from a queue (``raftlog.client.queue.task_source``).
 """
 
 from __future__ import annotations
@@ -17,50 +17,66 @@ from raftlog.client.processing.work import Work
 from raftlog.errors import PermissionDenied, RaftlogError
 
 POLL_S: Final = 0.25
-"""How often the loop checks whether it has to stop, or has reached the end."""
+"""How often the loop checks whether it should stop or has reached the end."""
 
 
 class Refused(NamedTuple):
-    """An output of the record can never be written."""
+    """A record with an output that was permanently rejected, and the error."""
 
     item: Item[Any]
     error: RaftlogError
 
 
 class Source(Protocol[RecordT]):
-    """The records of one worker. Whatever was taken is finished or given back before more is taken."""
+    """Supplies the records of one worker. Each batch is finished or given back before the next one is
+    taken.
+    """
 
     async def open(self, stack: AsyncExitStack) -> None:
-        """Connect, and leave what has to be closed on the stack."""
+        """Connect to the cluster, and register any cleanup on ``stack``."""
 
     async def take(self) -> list[RecordT]:
-        """The next batch; empty if there is none within :data:`POLL_S`. With *at-most-once* it is finished
-        already."""
+        """Return the next batch, or an empty list if no records arrive within :data:`POLL_S`.
+
+        In at-most-once mode, the returned records are already marked as processed.
+        """
 
     def transform(
         self, records: list[RecordT], transformer: Transformer
     ) -> AsyncGenerator[list[Item[RecordT]], None]:
-        """Have the function called for a batch, and yield the parts that are written together."""
+        """Call the function for a batch, and yield the processed records in groups that are written
+        together.
+        """
 
     async def send_results(self, producer: Producer, done: Sequence[Item[RecordT]]) -> Refused | None:
-        """Send what the source itself writes of these. Returns the first for which that can never be sent."""
+        """Send any records that the source itself adds, such as task results. Return the first item whose
+        record is permanently rejected, or None.
+        """
 
     def finish_in(self, producer: Producer, done: Sequence[Item[RecordT]]) -> None:
-        """Have the producer's open transaction finish these."""
+        """Mark these records as processed, as part of the producer's open transaction."""
 
     async def finish(self, done: Sequence[Item[RecordT]]) -> None:
-        """The outputs of these are in the log. Finish them, unless ``take`` or a transaction has."""
+        """Mark these records as processed now that their outputs are written, unless ``take`` or a
+        transaction already did.
+        """
 
     async def give_back(self, left: Sequence[Item[RecordT]], pause_s: float) -> None:
-        """These could not be written: have them processed again, and return after the pause."""
+        """Arrange for these records to be processed again, because writing failed. Return after ``pause_s``
+        seconds.
+        """
 
     async def is_over(self) -> bool:
-        """Whether all is processed that was there when it was opened. Asked only with ``until="end"``."""
+        """Return whether all records that existed when the source was opened are processed. Only called with
+        ``until="end"``.
+        """
 
 
 MakeSource: TypeAlias = Callable[[ClusterClient, Work], Source[Any]]
 
 
 def may_go_away(error: RaftlogError) -> bool:
-    """Whether an output was refused for another reason than what it contains."""
+    """Return whether an output was rejected for a reason unrelated to its content, so that its record should
+    not be dead-lettered.
+    """
     return error.retriable or error.abortable or error.fatal or isinstance(error, PermissionDenied)

@@ -1,5 +1,6 @@
-"""``log.process`` with one worker: the loop runs on the I/O thread, and calls the user's function on a thread
-of its own."""
+"""Implements ``log.process`` with one in-process worker. The loop runs on the I/O thread, and calls the
+user's function on a dedicated thread.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +19,18 @@ from raftlog.errors import Closed, RequestTimeout
 from raftlog.record.types import Record
 
 _running: set[Processing] = set()
-"""Keeps the handles of running loops alive: a user may drop a handle, and its loop continues."""
+"""Keeps the handles of running loops alive, so that a loop continues even if the user drops its handle."""
 
 
 class ThreadProcessing(Processing):
-    """A worker in this process.
+    """A handle for a ``log.process`` worker that runs in this process.
 
     Args:
-        owner: the Log, which this keeps alive: a Log that is garbage-collected closes its connections.
+        owner: the Log. This handle keeps it alive, because a garbage-collected Log closes its connections.
         client: the Log's client in this process.
-        work: what the loop is to do.
+        work: the arguments of ``log.process``.
         function: called with one record at a time.
-        make_source: makes the source of its records.
+        make_source: creates the source of the records.
     """
 
     def __init__(
@@ -53,7 +54,8 @@ class ThreadProcessing(Processing):
         running = asyncio.get_running_loop()
         try:
             calling = running.run_in_executor(self._executor, call_all, function, records, called)
-        except RuntimeError as error:  # the process ends, and there are no more threads
+        # the interpreter is shutting down, so the executor accepts no more work
+        except RuntimeError as error:
             raise Closed("the process is ending") from error
         await calling
 
@@ -63,25 +65,27 @@ class ThreadProcessing(Processing):
 
     @property
     def stats(self) -> ProcessStats:
-        """See :class:`Processing`."""
+        """The worker's counters so far."""
         return self._loop.stats
 
     def done(self) -> bool:
-        """See :class:`Processing`."""
+        """Return whether the worker has ended."""
         return self._run.done()
 
     def wait(self, timeout: float | None = None) -> ProcessStats:
-        """See :class:`Processing`."""
+        """Block until the worker has ended. See :meth:`Processing.wait`."""
         concurrent.futures.wait([self._run], timeout)
         return outcome(self._run, timeout)
 
     def _end(self) -> None:
-        """See :class:`raftlog.client.cluster.process_client.Closable`. The group's next member processes the
-        present batch again."""
+        """Cancel the worker immediately. Another member of the group processes the current batch again.
+
+        See :class:`raftlog.client.cluster.process_client.Closable`.
+        """
         self._run.cancel()
 
     def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
-        """See :class:`Processing`."""
+        """Stop the worker after its current batch. See :meth:`Processing.stop`."""
         self._io.call_soon(self._loop.stop)
         try:
             return self.wait(timeout)

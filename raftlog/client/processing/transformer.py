@@ -1,5 +1,6 @@
-"""From records to outputs: calls the function of ``log.process``, again if it raises, and makes dead
-letters."""
+"""Turns records into outputs: calls the function of ``log.process``, retries it if it raises, and builds dead
+letters.
+"""
 
 from __future__ import annotations
 
@@ -23,32 +24,33 @@ log = logging.getLogger("raftlog.client")
 RecordT = TypeVar("RecordT", bound=Record)
 
 LOGGED_MAX: Final = 10
-"""So many dead letters of a worker get a log line each. After them the 100th, the 1000th and so on do: if
-each record fails, there may be millions."""
+"""A worker logs its first dead letters up to this number, and then only the 100th, the 1000th and so on. If
+every record fails, there can be millions.
+"""
 _FRAMES_MAX: Final = 5
 Call: TypeAlias = Callable[[Iterable[Record], list[Called]], Awaitable[None]]
 
 
 @dataclass(slots=True)
 class Item(Generic[RecordT]):
-    """One record, and its outputs."""
+    """One input record and its outputs."""
 
     record: RecordT
     outputs: list[Output] = field(default_factory=list)
     is_dead: bool = False
     is_sent: bool = False
-    """Its outputs were handed to the producer. Without a transaction that cannot be undone."""
+    """Whether the outputs were handed to the producer. Without a transaction, this cannot be undone."""
 
 
 class Transformer:
-    """One worker's calls of the function.
+    """Calls the user's function for one worker, with retries and dead-lettering.
 
     Args:
-        work: what to do.
-        call: calls the user's function for records one after another, and returns when it has raised for one.
-            Adds what came of each to a list.
-        stats: where retries are counted.
-        random: for pauses.
+        work: the arguments of ``log.process``.
+        call: calls the user's function for each record until it raises, and appends each result or exception
+            to a list.
+        stats: the counters in which retries are recorded.
+        random: the source of backoff jitter.
     """
 
     def __init__(self, work: Work, call: Call, stats: ProcessStats, random: Random) -> None:
@@ -58,11 +60,13 @@ class Transformer:
         self._stats = stats
         self._random = random
         self._dead = 0
-        """How many records have become dead letters."""
+        """The number of records dead-lettered so far."""
         self._has_seen_pair = False
 
     async def transform(self, items: Sequence[Item[Any]]) -> None:
-        """Call the function for every record. If it raises, call it again, until it has raised too often."""
+        """Call the function for every record. Retry a record whose call raises, and dead-letter it once it
+        has no retries left.
+        """
         done, attempts = 0, 0
         while done < len(items):
             called: list[Called] = []
@@ -74,11 +78,13 @@ class Transformer:
     def note(
         self, items: Sequence[Item[Any]], done: int, called: list[Called], attempts: int
     ) -> tuple[int, int]:
-        """Note what came of the calls for the records behind the first ``done`` ones, of which the next has
-        failed ``attempts`` times. Returns both numbers anew.
+        """Store the results in ``called`` in the items from index ``done`` on, and return the updated (done,
+        attempts).
+
+        ``attempts`` is the number of times that the item at index ``done`` has failed.
 
         Raises:
-            InvalidRecord: the function has returned what can be no output.
+            InvalidRecord: the function returned a value that is not a valid output.
         """
         for each in called:
             item = items[done]
@@ -96,7 +102,9 @@ class Transformer:
         return done, attempts
 
     def _check(self, record: Record, outputs: list[Output]) -> None:
-        """Refuse outputs that could not be sent, whatever record they were made of."""
+        """Reject outputs that are invalid because of a bug in the function: those without a topic or with a
+        non-bytes key or value.
+        """
         if type(outputs) is Pair and not self._has_seen_pair:
             self._has_seen_pair = True
             log.warning(
@@ -113,22 +121,22 @@ class Transformer:
                     raise self._wrong(record, f"an Output whose {part} is of type {kind}, and not bytes")
 
     def _wrong(self, record: Record, returned: str) -> InvalidRecord:
-        """Make the error that ends the worker."""
+        """Build the error that stops the worker when the function returns an invalid value."""
         return InvalidRecord(
             f"log.process of group {self._work.group} stops: for {record.topic}[{record.partition}] offset "
             f"{record.offset} its function has returned {returned}"
         )
 
     async def pause(self, attempts: int) -> None:
-        """Wait before the function is called again for the same record."""
+        """Count a retry, and back off before the function is called again for the same record."""
         self._stats.retries += 1
         await asyncio.sleep(BACKOFF.delay(attempts, self._random))
 
     def make_dead_letter(self, item: Item[Any], error: BaseException, attempts: int) -> None:
-        """Make the record a dead letter, with headers that say why.
+        """Replace the item's outputs with a dead letter, whose headers say why the record failed.
 
         Raises:
-            ProcessingFailed: ``on_error`` says so.
+            ProcessingFailed: ``on_error`` is "raise".
         """
         record = item.record
         if self._config.on_error == "raise":
@@ -157,5 +165,5 @@ class Transformer:
 
 
 def _where(error: BaseException) -> str:
-    """The end of an error's traceback, without its message, which may have any length."""
+    """Format the last frames of an error's traceback. Omit the message, which can be arbitrarily long."""
     return "\n".join(["", *map(str.rstrip, traceback.format_tb(error.__traceback__, -_FRAMES_MAX))])

@@ -1,4 +1,6 @@
-"""What the workers of ``log.process`` are told, return and have done. They may run different releases."""
+"""The arguments, outputs and counters of ``log.process`` workers. These are pickled between processes that
+may run different releases.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +15,15 @@ from raftlog.record.types import Headers
 @keeps_path
 @dataclass(frozen=True, slots=True)
 class Output:
-    """A record to write, made from a consumed one.
+    """A record to write, derived from a consumed record.
 
     Args:
-        value: bytes; None is a tombstone.
-        key: bytes.
-        topic: default: the sink.
+        value: bytes, or None for a tombstone.
+        key: bytes, or None for no key.
+        topic: the destination topic. The default is the sink.
         headers: pairs of (str, bytes or None).
-        partition: default: the key's.
-        timestamp_ms: milliseconds since the epoch; default: now; -1: none.
+        partition: the destination partition. By default it is chosen from the key.
+        timestamp_ms: milliseconds since the epoch, or -1 for no timestamp. The default is the current time.
     """
 
     value: Any
@@ -35,24 +37,24 @@ class Output:
 @keeps_path
 @dataclass(frozen=True, slots=True)
 class Work:
-    """The arguments of ``log.process``. Picklable if the settings are."""
+    """The arguments of ``log.process``. Picklable as long as the settings are."""
 
     source: tuple[str, ...]
     sink: str | None
     group: str
     config: ProcessConfig
     name: str
-    """The transactional id, which no other running loop has."""
+    """The transactional id, which is unique among running workers."""
     until_end: bool
 
     def consumer_config(self, **callbacks: Any) -> ConsumerConfig:
-        """The settings of the loop's consumer."""
+        """Build the settings for the worker's consumer."""
         config = self.config
         settings = {"semantics": config.semantics, "max_poll_records": config.batch_records}
         return ConsumerConfig(**{**settings, **config.consumer, **callbacks, "group": self.group})
 
     def producer_config(self) -> ProducerConfig:
-        """The settings of the loop's producer."""
+        """Build the settings for the worker's producer."""
         config = self.config
         settings: dict[str, Any] = {"semantics": config.semantics, **config.producer}
         if config.semantics == "exactly-once":
@@ -64,17 +66,17 @@ class Work:
 @keeps_path
 @dataclass(slots=True)
 class ProcessStats:
-    """What one or more workers have done so far."""
+    """Counters for one or more ``log.process`` workers."""
 
     records_in: int = 0
-    """Records that were consumed and processed."""
+    """The number of records consumed and processed."""
     records_out: int = 0
-    """Records that were written, without dead letters."""
+    """The number of records written, not counting dead letters."""
     dead_letters: int = 0
     retries: int = 0
-    """How often the function was called again because it had raised."""
+    """The number of times the function was called again after raising."""
     rewinds: int = 0
-    """How often a batch was read again from the committed positions."""
+    """The number of times a batch was read again from the committed offsets."""
 
 
 add_first_path(__name__)

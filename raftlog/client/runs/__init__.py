@@ -1,14 +1,14 @@
-"""Runs: programs of several steps, of which a restarted one does only those that are left.
+"""Runs: multi-step programs that skip their finished steps when they are restarted.
 
-Each run has a topic of its own (``topics``), so permissions for topics say whose results they are, and
-retention removes them. A finished step's result is a record there (``records``). It is written in a
-transaction of the run, so whoever opens the run again shuts out the program that had it before.
+Each run has its own topic (``topics``), so topic permissions control access to its results and retention
+deletes them. The result of each finished step is a record in that topic (``records``). Results are written
+with the run's transactional id, so opening a run fences the program that had it open before.
 
-Begin with ``core``, which reads and writes. ``blocking`` and ``aio_run`` call the steps. ``shared_topic``
-reads where earlier releases kept results.
+Start with ``core``, which reads and writes results. ``blocking`` and ``aio_run`` are the public handles, and
+call the step functions. ``shared_topic`` migrates results from the topic that earlier releases used.
 """
 
 from typing import Final
 
 RETENTION_MS: Final = 30 * 24 * 60 * 60 * 1000
-"""How long the results of a run stay after its last use, unless it says otherwise."""
+"""Default time for which a run's results are kept after the run was last used."""

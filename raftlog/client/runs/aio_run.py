@@ -1,4 +1,4 @@
-"""The asynchronous run."""
+"""The asyncio handle for a run, a multi-step program that can be resumed."""
 
 from __future__ import annotations
 
@@ -18,8 +18,11 @@ P = ParamSpec("P")
 
 
 class Run(Handle, Generic[ValueT]):
-    """As :class:`raftlog.Run`, with ``async with`` and ``await``. Made by :meth:`raftlog.aio.Log.run`. It
-    takes over the run where its ``async with`` begins."""
+    """The asyncio version of :class:`raftlog.Run`, for use with ``async with`` and ``await``.
+
+    Create one with :meth:`raftlog.aio.Log.run`. Entering ``async with`` takes the run over from any other
+    program.
+    """
 
     def __init__(
         self, cluster: ClusterClient, name: str, serde: Serde[Any], retention_ms: Span | None
@@ -34,7 +37,7 @@ class Run(Handle, Generic[ValueT]):
 
     @property
     def finished(self) -> tuple[str, ...]:
-        """As :attr:`raftlog.Run.finished`."""
+        """The names of the finished steps. See :attr:`raftlog.Run.finished`."""
         return tuple(self._core.kept)
 
     @overload
@@ -58,8 +61,11 @@ class Run(Handle, Generic[ValueT]):
     ) -> ValueT: ...
 
     async def step(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """As :meth:`raftlog.Run.step`. If ``fn`` returns something to wait for, such as a coroutine or an
-        ObjectRef, its value is the result."""
+        """Run a step, or return its stored result. See :meth:`raftlog.Run.step`.
+
+        If ``fn`` returns an awaitable, such as a coroutine or an ObjectRef, it is awaited to obtain the
+        result.
+        """
         await self._open()
         core = self._core
         kept = core.begin(name)
@@ -71,13 +77,13 @@ class Run(Handle, Generic[ValueT]):
                 kept = core.encode(name, result)
                 self._check_open()
                 await core.keep(name, kept)
-            except BaseException:  # raised again
+            except BaseException:  # re-raised below
                 core.failed(name)
                 raise
         return core.decode(name, kept)
 
     async def forget(self, *steps: str) -> None:
-        """As :meth:`raftlog.Run.forget`."""
+        """Delete stored results, so that these steps run again. See :meth:`raftlog.Run.forget`."""
         await self._open()
         await self._core.forget(steps)
 
@@ -86,7 +92,7 @@ class Run(Handle, Generic[ValueT]):
         await self._core.open()
 
     async def close(self) -> None:
-        """As :meth:`raftlog.Run.close`."""
+        """Close the run. See :meth:`raftlog.Run.close`."""
         if self._begin_close():
             await self._core.close()
 

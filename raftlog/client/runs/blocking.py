@@ -1,4 +1,6 @@
-"""The blocking run: steps are called on the user's thread."""
+"""The blocking handle for a run, a multi-step program that can be resumed. Steps execute on the caller's
+thread.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +23,9 @@ log = logging.getLogger("raftlog.client")
 
 
 class Run(IoHandle[RunCore], Generic[ValueT]):
-    """A program of several steps, which another one can continue. Made by :meth:`raftlog.Log.run`.
+    """A multi-step program whose step results are stored, so that a restarted program can resume it.
 
-    Steps may run on several threads at once.
+    Create one with :meth:`raftlog.Log.run`. Steps may run on several threads at once.
     """
 
     def __init__(
@@ -39,7 +41,7 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
 
     @property
     def finished(self) -> tuple[str, ...]:
-        """The steps that are finished, by this program or earlier ones, in the order in which they ended."""
+        """The names of the steps that this program or earlier ones have finished, in order of completion."""
         return tuple(self._core.kept)
 
     @overload
@@ -51,23 +53,26 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
     def step(self, name: str, fn: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> ValueT: ...
 
     def step(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Return ``fn(*args, **kwargs)``, or what it has returned in an earlier program.
+        """Call ``fn(*args, **kwargs)`` and store its result, or return the stored result if the step has
+        already finished.
 
-        A step that was interrupted is done again from its beginning. What it changes elsewhere should bear
-        that: write files under the same names, and topics in transactions.
+        An interrupted step starts again from the beginning, so its side effects must be safe to repeat. For
+        example, write files under fixed names, and write to topics in transactions.
 
         Args:
-            name: of the step, by which the next program finds its result, whatever ``fn`` and the arguments
-                are then. No two steps of a program have the same.
-            fn: called on this thread. What it raises is raised here, and nothing is kept.
+            name: the name of the step, which must be unique within the program. A restarted program finds the
+                result by this name alone, even if ``fn`` or the arguments have changed.
+            fn: the function to call on the current thread. If it raises, the exception propagates and nothing
+                is stored.
 
         Returns:
-            The result as it was kept. So with JSON, a tuple is a list, the first time and later.
+            The result as deserialised from its stored form, even the first time. With JSON, for example, a
+            tuple always comes back as a list.
 
         Raises:
-            ConfigError: the program had a step of that name already.
-            SerializationError, RecordTooLarge: the result cannot be kept.
-            ProducerFenced: another program has taken over the run. Nothing was kept.
+            ConfigError: this program has already used the step name.
+            SerializationError, RecordTooLarge: the result cannot be stored.
+            ProducerFenced: another program has taken over the run. The result was not stored.
         """
         self._check_open()
         core = self._core
@@ -87,16 +92,16 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
             kept = core.encode(name, result)
             self._check_open()
             self._io.call(core.keep(name, kept), keep=True)
-        except BaseException:  # raised again
+        except BaseException:  # re-raised below
             core.failed(name)
             raise
         return core.decode(name, kept)
 
     def forget(self, *steps: str) -> None:
-        """Drop results, so that these steps are done again.
+        """Delete stored results, so that these steps run again.
 
         Args:
-            steps: their names; none: all of the run.
+            steps: the names of the steps. With no arguments, all results of the run are deleted.
 
         Raises:
             ProducerFenced: another program has taken over the run.
@@ -105,7 +110,7 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
         self._io.call(self._core.forget(steps), keep=True)
 
     def close(self) -> None:
-        """Leave the run to others. If it has no results, its topic is deleted. Closing twice does nothing."""
+        """Close the run, and delete its topic if it has no results. Closing a closed run does nothing."""
         super().close()
 
     def _about(self) -> str:
@@ -116,7 +121,7 @@ async def _open(client: ProcessClient, name: str, serde: Serde[Any], retention_m
     core = RunCore(client.cluster, name, serde, retention_ms)
     try:
         await core.open()
-    except BaseException:  # raised again
+    except BaseException:  # re-raised below
         await core.close()
         raise
     return core

@@ -1,4 +1,6 @@
-"""What a program has of a run: the results of its finished steps, and the right to add some."""
+"""The run implementation that the blocking and asyncio handles share. It loads the results of finished steps
+and commits new ones.
+"""
 
 from __future__ import annotations
 
@@ -33,23 +35,25 @@ log = logging.getLogger("raftlog.client")
 
 NAME_LENGTH_MAX: Final = 200
 KEEP_S: Final = 600.0
-"""How long a result waits for a cluster that does not answer. The work behind it may have taken hours."""
+"""How long to keep trying to store a result while the cluster is unavailable. This is generous because the
+step may have taken hours.
+"""
 _TOGETHER_MAX: Final = 1_000
-"""Results of steps that end at the same time, in one transaction."""
+"""Maximum number of concurrently finished steps whose results are committed in one transaction."""
 _TOGETHER_BYTES_MAX: Final = 64 * 1024
-"""A larger result joins no other one's transaction."""
+"""A result larger than this is not added to another step's transaction."""
 _RETENTION_MS_MAX: Final = 2**62
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
 
 class RunCore:
-    """A run, on the running loop.
+    """The state of one open run, bound to the running event loop.
 
     Args:
-        cluster: the client.
-        name: of the run.
-        serde: of the results.
-        retention_ms: see :meth:`raftlog.Log.run`.
+        cluster: the cluster client.
+        name: the name of the run.
+        serde: serialises the step results.
+        retention_ms: how long results are kept; see :meth:`raftlog.Log.run`.
     """
 
     def __init__(
@@ -71,20 +75,22 @@ class RunCore:
         self._serde = serde
         self._store = RunStore(cluster, name, kept_ms)
         self._writing = asyncio.Lock()
-        """Steps may end on several threads, and a producer has one transaction at a time."""
+        """Allows one write at a time, because steps may finish on several threads but a producer has only one
+        open transaction.
+        """
         self._ended: OrderedDict[str, Kept] = OrderedDict()
-        """Results that wait for their transaction."""
+        """Results of finished steps that are waiting to be committed."""
         self._begun: set[str] = set()
         self._renewals: asyncio.Task[None] | None = None
         self._is_closed = False
 
     @property
     def kept(self) -> dict[str, Kept]:
-        """Step -> its result, in the order in which they ended."""
+        """The stored result of each finished step, by step name and in order of completion."""
         return self._store.kept
 
     async def open(self) -> None:
-        """Take over the run, and read what is finished. Opening twice does nothing.
+        """Take over the run and load the results of its finished steps. Opening an open run does nothing.
 
         Raises:
             PermissionDenied, ConfigError, ProducerFenced, ConnectionLost, RequestTimeout.
@@ -104,7 +110,7 @@ class RunCore:
                 self._renewals = self._cluster.spawn(self._keep_renewing())
 
     async def _keep_renewing(self) -> None:
-        """Keep retention away from the results, however long a step takes."""
+        """Rewrite the results periodically, so that retention does not delete them during a long step."""
         store = self._store
         while True:
             await asyncio.sleep(max(store.renewal_in_s, store.renewal_s / 10))
@@ -112,7 +118,7 @@ class RunCore:
                 try:
                     if store.renewal_in_s <= 0:
                         await store.write({}, KEEP_S)
-                except ProducerFenced:  # the end of the step says so
+                except ProducerFenced:  # the current step raises this error when it stores its result
                     return
                 except RaftlogError as error:
                     log.warning("the results of run %r were not renewed: %s", self.name, error)
@@ -120,10 +126,10 @@ class RunCore:
     # -- steps -----------------------------------------------------------------------------------------------
 
     def begin(self, step: str) -> Kept | None:
-        """Begin a step. Returns its result if it has ended before. May be called from any thread.
+        """Register the start of a step, and return its stored result if it has one. Thread-safe.
 
         Raises:
-            ConfigError: this program had a step of that name already.
+            ConfigError: this program has already used the step name.
         """
         check_name(step, "a step")
         if step in self._begun:
@@ -135,14 +141,14 @@ class RunCore:
         return self.kept.get(step)
 
     def failed(self, step: str) -> None:
-        """The step has raised: it may begin again."""
+        """Allow a step that raised to be started again under the same name."""
         self._begun.discard(step)
 
     def encode(self, step: str, result: Any) -> Kept:
-        """Serialise a result.
+        """Serialise a step's result.
 
         Raises:
-            SerializationError: that is not possible.
+            SerializationError: the result cannot be serialised.
         """
         if result is None:
             return Kept(b"", NONE)
@@ -157,10 +163,11 @@ class RunCore:
             ) from error
 
     def decode(self, step: str, kept: Kept) -> Any:
-        """A step's result as the program gets it, the first time and later.
+        """Deserialise a stored result. New results go through this too, so a step returns the same value on
+        every execution.
 
         Raises:
-            DeserializationError: it was written with another serde.
+            DeserializationError: the result was written with a different serde.
         """
         if kept.kind:
             return None if kept.kind == NONE else kept.value
@@ -173,12 +180,12 @@ class RunCore:
             ) from error
 
     async def keep(self, step: str, kept: Kept) -> None:
-        """Commit the result of a step, and with it those of others that have ended meanwhile.
+        """Commit a step's result, together with those of other steps that have finished meanwhile.
 
         Raises:
             ProducerFenced: another program has taken over the run.
-            RecordTooLarge: the result is.
-            RaftlogError: the cluster has not answered for :data:`KEEP_S`.
+            RecordTooLarge: the result is too large.
+            RaftlogError: the cluster was unavailable for :data:`KEEP_S` seconds.
         """
         self._ended[step] = kept
         try:
@@ -193,7 +200,7 @@ class RunCore:
                 except RecordTooLarge:
                     if len(results) == 1:
                         raise
-                    results = {step: kept}  # it may be another one
+                    results = {step: kept}  # another step's result may be the one that is too large
                     await self._write(results, f"step {step!r} does not count")
                 for each in results:
                     self._ended.pop(each, None)
@@ -206,10 +213,10 @@ class RunCore:
             self._ended.pop(step, None)
 
     async def forget(self, steps: Sequence[str]) -> None:
-        """Drop the results of these steps, or of all, in one transaction.
+        """Delete the results of these steps in one transaction, or all results if ``steps`` is empty.
 
         Raises:
-            As :meth:`keep`.
+            RaftlogError: the same errors as :meth:`keep`.
         """
         names = [check_name(each, "a step") for each in steps]
         async with self._writing:
@@ -231,7 +238,7 @@ class RunCore:
             ) from error
 
     async def close(self) -> None:
-        """Leave the run. A result that is being written is written first."""
+        """Close the run, after waiting for any write in progress."""
         if self._renewals is not None:
             self._renewals.cancel()
         async with self._writing:
@@ -240,10 +247,10 @@ class RunCore:
 
 
 def check_name(name: Any, what: str) -> str:
-    """Return the name of a run or a step.
+    """Validate the name of a run or a step, and return it.
 
     Raises:
-        ConfigError: it is none.
+        ConfigError: the name is invalid.
     """
     if not isinstance(name, str) or not 0 < len(name) <= NAME_LENGTH_MAX or _SURROGATE.search(name):
         raise ConfigError(

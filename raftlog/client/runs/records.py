@@ -1,10 +1,11 @@
-"""What is in the topic of a run::
+"""The record format of a run's topic::
 
     head, a, b | c | b: null | head, a, c | d          | is the end of a transaction
 
-A *head* has no key. It voids all before it, and its transaction brings all results that there are then. A
-result has its step as the key; a null value forgets it. Results without a head before them count for nothing,
-so retention, which removes the oldest records first, takes all results of a run at once.
+A *head* is a record without a key that starts a checkpoint. It supersedes all earlier records, and its
+transaction rewrites all current results. A result record has the step name as its key, and a null value
+deletes the result. Results with no head before them are ignored. Since retention deletes the oldest records
+first, all results of a run expire at once.
 """
 
 from __future__ import annotations
@@ -25,48 +26,48 @@ from raftlog.errors import RequestTimeout
 from raftlog.record.types import Headers, Record, TopicPartition
 
 KIND_HEADER: Final = "result"
-"""Says that a result was not serialised."""
+"""Header that marks a result stored without the serde, because it is None or raw bytes."""
 NONE: Final = b"none"
 BYTES: Final = b"bytes"
-"""JSON would make a text of them."""
+"""Marks a bytes result that is stored as is, because JSON would turn it into a string."""
 _POLL_RECORDS: Final = 10_000
 
 
 class Kept(NamedTuple):
-    """The result of a finished step."""
+    """The stored result of a finished step."""
 
     value: bytes
     kind: bytes = b""
-    """:data:`NONE`, :data:`BYTES`, or nothing if a serde has made the value."""
+    """Either :data:`NONE` or :data:`BYTES`, or empty if the value was produced by the serde."""
 
     @property
     def headers(self) -> Headers:
-        """Of its record."""
+        """The headers of the record that stores this result."""
         return ((KIND_HEADER, self.kind),) if self.kind else ()
 
 
 class Head(msgspec.Struct, frozen=True):
-    """The value of a head, in JSON."""
+    """The JSON value of a head record, which starts a checkpoint of all the run's results."""
 
     run: str
     program: str
-    """Drawn by the program that has written it."""
+    """A random id of the program instance that wrote this record."""
     retention_ms: int | None
-    """As the run was begun with."""
+    """The retention with which the run was first started."""
     has_ended: bool = False
-    """The run was closed without results, and its topic is to be deleted."""
+    """True if the run was closed without results, so its topic is about to be deleted."""
 
 
 @dataclass(slots=True)
 class Contents:
-    """What the records of a run's topic amount to."""
+    """The state of a run, rebuilt by replaying the records of its topic."""
 
     head: Head | None = None
     head_offset: int = 0
     kept: dict[str, Kept] = field(default_factory=dict)
 
     def note(self, record: Record) -> None:
-        """Take the next record. One that no run has written is left out."""
+        """Apply the next record. Ignore records that were not written by a run."""
         try:
             if record.key is None:
                 self.head = msgspec.json.decode(record.value or b"", type=Head)
@@ -78,18 +79,20 @@ class Contents:
 
 
 def note_result(kept: dict[str, Kept], step: str, record: Record) -> None:
-    """Add a step's result as the newest one, or forget it."""
+    """Store a step's result as the newest entry of ``kept``, or remove it if the record is a tombstone."""
     kept.pop(step, None)
     if record.value is not None:
         kept[step] = Kept(record.value, dict(record.headers).get(KIND_HEADER) or b"")
 
 
 async def read(cluster: ClusterClient, place: TopicPartition, note: Callable[[Record], None]) -> None:
-    """Read the committed records of a partition. What an earlier program has committed may not have its
-    marker yet, so this waits for everything that is in the partition now.
+    """Pass each committed record of a partition to ``note``.
+
+    A transaction that an earlier program committed may not have its marker yet, so wait until everything that
+    is currently in the partition is committed or aborted.
 
     Raises:
-        RequestTimeout: a transaction does not end.
+        RequestTimeout: a transaction stays open for too long.
     """
     written = ConsumerConfig(assign=(place,), isolation="read_uncommitted")
     async with Consumer(cluster, (), written) as consumer:
@@ -102,7 +105,8 @@ async def read(cluster: ClusterClient, place: TopicPartition, note: Callable[[Re
     async with Consumer(cluster, (), committed) as consumer:
         await consumer.seek_to_beginning(place)
         while await consumer.position(place) < end:
-            records = await consumer.poll(0.05)  # markers move the position, and end no poll
+            # Poll briefly: transaction markers advance the position, but do not make poll() return.
+            records = await consumer.poll(0.05)
             for record in records:
                 note(record)
             if records:

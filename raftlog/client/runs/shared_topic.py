@@ -1,5 +1,7 @@
-"""The one compacted topic in which earlier releases kept the results of all runs. A run's results move from
-there to its own topic when that is made, in the transaction of its first head."""
+"""Migrates results from the single compacted topic in which earlier releases stored the results of all runs.
+
+A run's results move to its own topic when that topic is created, in the run's first transaction.
+"""
 
 from __future__ import annotations
 
@@ -26,19 +28,19 @@ def _partition_of(run: str) -> int:
 
 
 async def results_of(cluster: ClusterClient, run: str) -> dict[str, Kept]:
-    """The results that a run has there. A user who may not read them has none."""
+    """Return the run's results from the legacy shared topic, or none if the user may not read it."""
     found: dict[str, Kept] = {}
 
     def note(record: Record) -> None:
         try:
             owner, step = json.deserialize(record.key or b"")
-        except (ValueError, TypeError, RecursionError):  # no run has written this
+        except (ValueError, TypeError, RecursionError):  # not a record written by a run
             return
         if owner == run and isinstance(step, str):
             note_result(found, step, record)
 
     topic = await cluster.topic(TOPIC, timeout=CALL_TIMEOUT_S)
-    if len(topic.partitions) >= PARTITIONS:  # runs refused one with fewer
+    if len(topic.partitions) >= PARTITIONS:  # earlier releases rejected a topic with fewer partitions
         try:
             await read(cluster, TopicPartition(TOPIC, _partition_of(run)), note)
         except PermissionDenied as error:
@@ -48,5 +50,7 @@ async def results_of(cluster: ClusterClient, run: str) -> dict[str, Kept]:
 
 
 async def remove(transaction: Transaction, run: str, step: str) -> None:
-    """Delete a result there, which would otherwise come back when the run's own topic has gone."""
+    """Delete a result from the legacy shared topic. Otherwise it would reappear once the run's own topic is
+    deleted.
+    """
     await transaction.send(TOPIC, None, json.serialize([run, step]), partition=_partition_of(run))

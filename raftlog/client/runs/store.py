@@ -1,9 +1,10 @@
 """Reads and writes the results of one run.
 
-Opening a run takes over its transactional id first, and then reads its topic. So what an earlier program has
-committed is read, and it commits nothing more. Then the results are *renewed*: written again behind a new
-head, and all before that is deleted. That is repeated while the run is open, so retention counts from its
-last use, and no clock of a client has a say in it.
+Opening a run first takes over its transactional id and then reads its topic. This order guarantees that
+everything an earlier program committed is read, and that it can commit nothing more. The results are then
+*renewed*: they are rewritten after a new head record (see ``records``), and all earlier records are deleted.
+Renewal repeats while the run is open, so retention counts from the run's last use and does not depend on any
+client's clock.
 """
 
 from __future__ import annotations
@@ -38,42 +39,48 @@ log = logging.getLogger("raftlog.client")
 TRANSACTIONAL_ID_PREFIX: Final = "raftlog.runs/"
 RETENTION_MS_MIN: Final = 60_000
 _TIMEOUT_MS: Final = 300_000
-"""Of transactions, of which one may have all results. Who opens the run ends an open one at once."""
+"""The transaction timeout. It is long because one transaction may rewrite all results. Opening the run aborts
+an open transaction immediately anyway.
+"""
 _RETRY_S: Final = 0.05
 
 Changes: TypeAlias = Mapping[str, Kept | None]
-"""Step -> its result; None forgets it."""
+"""Maps step names to their new results. A value of None deletes the step's result."""
 
 
 class RunStore:
-    """The results of a run. One call at a time.
+    """Stores the results of one run in its topic. Calls must not overlap.
 
     Args:
-        cluster: the client.
-        name: of the run.
-        retention_ms: if the run is new.
+        cluster: the cluster client.
+        name: the name of the run.
+        retention_ms: how long to keep the results. Only used if the run is new.
     """
 
     def __init__(self, cluster: ClusterClient, name: str, retention_ms: int | None) -> None:
         self.kept: dict[str, Kept] = {}
-        """Step -> its result, in the order in which they ended."""
+        """The stored result of each finished step, by step name and in order of completion."""
         self.topic_name: Final = topics.topic_of(name)
         self._cluster = cluster
         self._head = Head(name, f"{cluster.runtime.random.getrandbits(128):032x}", retention_ms)
         self._producer: Producer | None = None
         self._topic: TopicView | None = None
-        """None: it has to be looked at before anything is written."""
+        """The run's topic, or None if it must be loaded before the next write."""
         self._renewed_at: float | None = None
-        """When this program began to write its newest head, by the loop's clock."""
+        """The event loop time at which this program last started rewriting all results."""
         self._has_head = False
-        """Whether results may be added without a new head."""
+        """Whether this program has written a head (checkpoint) record, after which results can simply be
+        appended.
+        """
         self._moved: list[str] = []
-        """Steps that are yet to be removed from the shared topic."""
+        """Migrated steps that have yet to be deleted from the legacy shared topic."""
         self._sweep: asyncio.Task[None] | None = None
 
     @property
     def renewal_s(self) -> float:
-        """How often :meth:`write` has to be called, with or without changes."""
+        """The interval, in seconds, at which :meth:`write` must be called to keep the results from
+        expiring.
+        """
         shown = None if self._topic is None else self._topic.config.get("retention_ms")
         limits = [
             max(each, RETENTION_MS_MIN) for each in (shown, self._head.retention_ms) if each is not None
@@ -82,21 +89,21 @@ class RunStore:
 
     @property
     def renewal_in_s(self) -> float:
-        """Seconds until the results are to be renewed; negative if that is overdue."""
+        """Seconds until the results must be rewritten to keep them from expiring. Negative if overdue."""
         if self._renewed_at is None:
             return 0.0
         return self._renewed_at + self.renewal_s - asyncio.get_running_loop().time()
 
     async def write(self, changes: Changes, seconds: float, *, renew: bool = False) -> None:
-        """Commit changes. The first call takes over the run, and reads it.
+        """Commit changes to the results. The first call takes over the run and loads its results.
 
         Args:
-            seconds: for how long to try.
-            renew: write all results anew, even if that is not due.
+            seconds: how long to keep retrying.
+            renew: rewrite all results, even if that is not due yet.
 
         Raises:
             ProducerFenced: another program has taken over the run.
-            ConfigError: the topic is that of another run.
+            ConfigError: the topic belongs to a different run.
             RaftlogError: the error of the last attempt.
         """
         deadline = Deadline(seconds, asyncio.get_running_loop().time)
@@ -104,7 +111,8 @@ class RunStore:
             try:
                 if self._producer is None:
                     await self._take_over()
-                if self._topic is None or self.renewal_in_s < -self.renewal_s:  # it may be spent by now
+                # If renewal is long overdue, retention may have deleted the results, so reload the topic.
+                if self._topic is None or self.renewal_in_s < -self.renewal_s:
                     await self._load()
                 if renew or not self._has_head or self.renewal_in_s <= 0:
                     await self._renew(changes, deadline)
@@ -112,7 +120,7 @@ class RunStore:
                     await self._append(changes, deadline)
                 return
             except RaftlogError as error:
-                # The cluster has forgotten an idle producer, or somebody has deleted the topic.
+                # Either the cluster has expired this idle producer, or the topic was deleted.
                 is_gone = isinstance(error, (UnknownTransactionalId, UnknownTopic))
                 if not (is_gone or error.retriable or error.abortable) or deadline.over():
                     raise
@@ -133,7 +141,11 @@ class RunStore:
         await self._producer.__aenter__()
 
     async def _load(self) -> None:
-        """Find a topic that is not spent. At first take its results; later those in memory count."""
+        """Find or create the run's topic, and replace it if it has expired or the run has ended.
+
+        The first call loads the results from the topic. On later calls, the results in memory take
+        precedence.
+        """
         cluster, run = self._cluster, self._head.run
         self._topic, self._has_head = None, False
         topic = await topics.find_or_create(cluster, self.topic_name, self._head.retention_ms)
@@ -159,7 +171,9 @@ class RunStore:
         self._topic = topic
 
     async def _begin(self) -> None:
-        """The run has a new topic."""
+        """Initialise a new run: import its results from the legacy shared topic, and start deleting expired
+        run topics.
+        """
         cluster = self._cluster
         names = {row.name for row in (await cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics}
         is_shared = shared_topic.TOPIC in names
@@ -196,7 +210,7 @@ class RunStore:
             await transaction.send(self.topic_name, value, step.encode(), headers, partition=0)
 
     async def close(self) -> None:
-        """Leave the run. If it has no results, delete its topic."""
+        """Close the run, and delete its topic if it has no results."""
         try:
             if self._has_head and not self.kept:
                 await self._end()
@@ -206,8 +220,12 @@ class RunStore:
             await self._close_producer()
 
     async def _end(self) -> None:
-        """A deletion knows of no transactional id. So the last head is committed first: a program that has
-        lost the run gets no further, and one that opens it afterwards does not use this topic."""
+        """Mark the run as ended, then delete its topic.
+
+        Topic deletion is not fenced by the transactional id, so a final head record is committed first. A
+        program that has lost the run fails at that commit, and one that opens the run afterwards does not use
+        this topic.
+        """
         topic = self._topic
         if topic is None or self._producer is None:
             return

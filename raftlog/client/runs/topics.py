@@ -1,7 +1,8 @@
-"""The topics of runs: their names, and how they come and go.
+"""Names, creates and deletes the topics of runs.
 
-A topic is *spent* once retention has removed the newest head of its run, or the run has ended. Nobody writes
-to a spent topic: who opens the run makes a new one. So anybody may delete it at any later time, by its id.
+A topic is *spent* once retention has deleted its run's newest head record (see ``records``), or the run has
+ended. A spent topic is never written to again, because opening the run creates a new one. Any client may
+therefore delete it by id at any later time.
 """
 
 from __future__ import annotations
@@ -28,14 +29,18 @@ log = logging.getLogger("raftlog.client")
 
 PREFIX: Final = "raftlog.runs."
 SWEPT_MAX: Final = 32
-"""Topics that are looked at for each new one. So about one in as many is spent, however many there are."""
+"""Number of run topics checked for expiry whenever a new one is created. About one run topic in this many is
+then expired but not yet deleted, however many there are.
+"""
 TIDY_S: Final = 5.0
-"""How long a program waits for the deletion of spent topics. What is left, a later one deletes."""
+"""How long a program waits for expired run topics to be deleted. A later program deletes any that are
+left.
+"""
 _NOT_IN_TOPIC_NAMES: Final = re.compile(r"[^a-zA-Z0-9._-]")
 
 
 def topic_of(run: str) -> str:
-    """The name of a run's topic. It begins as the run's does, so that ACLs can name a prefix."""
+    """Return the name of a run's topic. Prefixes of the run name are preserved, so that prefix ACLs work."""
     plain = _NOT_IN_TOPIC_NAMES.sub("_", run)
     if plain == run:
         return PREFIX + run
@@ -43,16 +48,19 @@ def topic_of(run: str) -> str:
 
 
 def renewal_ms(retention_ms: int | None) -> int:
-    """How often a program that has a run open writes its results anew."""
+    """Return the interval at which an open run rewrites its results to keep them from expiring."""
     return DAY_MS if retention_ms is None else min(DAY_MS, retention_ms // 4)
 
 
 async def find_or_create(cluster: ClusterClient, name: str, retention_ms: int | None) -> TopicView:
-    """A run's topic. One that exists keeps its settings, and needs no permission to create it."""
+    """Return a run's topic, creating it if needed. An existing topic keeps its settings and requires no
+    create permission.
+    """
     raise_refusal(await cluster.metadata([name], timeout=CALL_TIMEOUT_S), name)
     if name not in cluster.cache.topics:
         config = {}
-        if retention_ms is not None:  # the newest head is as much older than the program's end
+        # Add one renewal interval, since the last rewrite can be that much older than the program's exit.
+        if retention_ms is not None:
             renewal = renewal_ms(retention_ms)
             config = {"retention_ms": retention_ms + renewal, "segment_ms": renewal}
         await Admin(cluster).create_topic(name, 1, "auto", config, True, CALL_TIMEOUT_S)
@@ -60,19 +68,21 @@ async def find_or_create(cluster: ClusterClient, name: str, retention_ms: int | 
 
 
 async def start_of(cluster: ClusterClient, topic: TopicView) -> int:
-    """The offset of the oldest record that is left."""
+    """Return the offset of the topic's oldest remaining record."""
     finder = OffsetFinder(cluster, READ_UNCOMMITTED, CALL_TIMEOUT_S)
     return await finder.find(topic.partitions[0], OFFSET_EARLIEST)
 
 
 async def delete_before(cluster: ClusterClient, topic: TopicView, offset: int) -> None:
-    """Delete the oldest records of this topic, and not those of a later one of its name."""
+    """Delete the records below ``offset``. The topic is addressed by id, so a recreated topic is not
+    affected.
+    """
     request = DeleteRecordsRequest(topic.topic_id, 0, offset)
     await cluster.call_leader(topic.partitions[0], request, timeout=CALL_TIMEOUT_S)
 
 
 async def delete(cluster: ClusterClient, topic: TopicView) -> None:
-    """Delete this topic if it is still there, and not a later one of its name."""
+    """Delete the topic if it still exists. It is addressed by id, so a recreated topic is not affected."""
     request = DeleteTopicRequest(topic.name, topic.topic_id)
     try:
         answer, _ = await cluster.call_leader(cluster.metadata_view, request, timeout=CALL_TIMEOUT_S)
@@ -84,7 +94,9 @@ async def delete(cluster: ClusterClient, topic: TopicView) -> None:
 
 
 async def sweep(cluster: ClusterClient, names: Iterable[str]) -> None:
-    """Delete topics of runs that retention has emptied, of some of these, as far as the user may."""
+    """Check a random sample of these run topics, and delete those that retention has emptied, if
+    permitted.
+    """
     known = cluster.cache.topics
     topics = [known[name] for name in sorted(names) if name.startswith(PREFIX) and name in known]
     topics = [each for each in topics if len(each.partitions) == 1]
