@@ -1,4 +1,5 @@
-"""Archiving: older records of ordinary topics go to the archive, and leave the disks when these need room.
+"""Archiving: copies older records of non-compacted topics to the archive, so that they can be deleted from
+the disks.
 
 ::
 
@@ -6,15 +7,16 @@
               volumes in the archive   │ growing segment
                          │ segments that replicas still have
 
-1. The leader makes volumes of complete segments, with all records but aborted ones, and writes them to the
-   archive.
-2. Then it proposes ``AddVolumes``. Only committed entries are in volumes, so one that another leader has
-   succeeded meanwhile does no harm: nobody names what it has written.
-3. Each replica drops its oldest segments that volumes replace, as far as the topic's local retention says or
-   its disk is nearly full. Before that it looks whether the archive has them (``volume_upkeep.py``).
+1. The leader converts sealed segments to volumes (immutable record files), omitting only aborted records, and
+   uploads them to the archive.
+2. The leader then proposes ``AddVolumes``. Volumes contain only committed entries, so an upload by a deposed
+   leader is harmless: nothing ever refers to it.
+3. Each replica deletes its oldest archived segments when the topic's local retention says so or its disk is
+   nearly full. It first verifies that the archive has the volumes (``volume_upkeep.py``).
 
-Compacted topics are not archived yet: their replicas have all of their volumes. They also have the few tasks
-that are left behind retention (``thinning.py``), so that a queue does not wait for the archive.
+Compacted topics are not offloaded yet: their replicas keep all volumes on disk. Replicas also keep the few
+unfinished tasks that outlive retention (``thinning.py``), so that a queue does not have to wait for the
+archive.
 """
 
 from __future__ import annotations
@@ -40,36 +42,42 @@ from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment
 logger = logging.getLogger("raftlog.broker")
 
 SEGMENT_BYTES: Final = 32 << 20
-"""The leader ends a segment of this size, so that its records are soon in the archive."""
+"""The leader rolls the active segment at this size, so that its records reach the archive soon."""
 SEGMENT_PART_BEFORE_CUT: Final = 0.5
-"""And shortly before the next cut one that has this part of it. The cut has to save what is in no volume, and
-would write these records once more."""
+"""Shortly before an archive cut (cluster snapshot), a segment is rolled at this fraction of the usual size.
+Otherwise the cut would upload its records, and the volume would later upload them again.
+"""
 SEGMENT_MS: Final = 3_600_000
-"""And one of this age, if it has ``SEGMENT_BYTES_MIN``."""
+"""The leader also rolls a segment at this age, if it has at least ``SEGMENT_BYTES_MIN``."""
 SEGMENT_BYTES_MIN: Final = 1 << 20
 FULL_PART: Final = 0.8
-"""Of the disk. Above it, the oldest segments go that are in the archive."""
+"""When the disk is fuller than this fraction, the oldest segments that are already archived are deleted."""
 _NO_LIMIT: Final = 1 << 63
 _AT_ONCE: Final = 16
-"""How many volumes a partition archives before the others of its broker."""
+"""Maximum number of uploads per partition before the broker's other partitions get their turn."""
 _POLL_S: Final = 0.02
 _PATIENCE_S: Final = 0.5
-"""For the end of a segment. A slow majority would hold up other partitions."""
+"""How long to wait for a rolled segment to be sealed. Waiting longer for a slow quorum would delay other
+partitions.
+"""
 _HASTE: Final = 8
-"""Volumes are made in memory, of what was written lately: other than a compaction, this leaves the device to
-others."""
+"""Speeds up the throttled building of volume files. Unlike compaction, archiving works in memory on recent
+data, so it puts little load on the disk.
+"""
 PAUSE_MS: Final = 1000
 PAUSE_MS_MAX: Final = 30_000
-"""Between tries while the archive does not answer, twice as long each time."""
+"""Maximum backoff while the archive is unavailable. The backoff doubles after each failure."""
 
 
 class PartitionArchiving:
-    """The part of one replica in archiving its partition.
+    """Uploads a partition's segments to the archive while this replica leads, and finds the local segments
+    that can be deleted.
 
     Args:
         partition: the replica.
-        compaction: knows its volumes.
-        propose: proposes a command that was decided against the staged state.
+        compaction: manages the replica's volume files.
+        propose: proposes a command that was validated against the staged state (including uncommitted
+            entries).
     """
 
     def __init__(
@@ -89,14 +97,13 @@ class PartitionArchiving:
             partition, compaction, lambda: self._host.archive, lambda: self._host.cut_part.kept
         )
         self.spare_index = _NO_LIMIT
-        """The log may be dropped up to this index, as far as volumes replace it."""
+        """Log entries up to this index may be deleted, provided that volume files cover them."""
         self._seen = 0, 0
-        """Where the log ended when :meth:`grows_fast` was last called: base index and size of its newest
-        segment."""
+        """The base index and size of the active segment when :meth:`grows_fast` was last called."""
 
     @property
     def is_wanted(self) -> bool:
-        """Whether new records of the partition go to the archive some day."""
+        """Whether this partition's new records should eventually be archived."""
         return (
             self._host.archive is not None
             and self._host.feature_level >= AddVolumes.needs_level
@@ -104,7 +111,9 @@ class PartitionArchiving:
         )
 
     def wants_segment_end(self, first_ms: int) -> bool:
-        """Whether to end the newest segment because of its age. Its first batch has this leader time."""
+        """Return whether the active segment is old enough to be rolled for archiving. ``first_ms`` is the log
+        time of its first batch.
+        """
         return (
             self.is_wanted
             and _size(self._log.segments[-1]) >= SEGMENT_BYTES_MIN
@@ -112,15 +121,18 @@ class PartitionArchiving:
         )
 
     def grows_fast(self) -> bool:
-        """Whether so much was written since this was last asked that the partition should soon have its turn
-        again."""
+        """Return whether enough was written since the previous call that the partition should be checked
+        again soon.
+        """
         newest, (base_index, size) = self._log.segments[-1], self._seen
         self._seen = newest.base_index, _size(newest)
         return newest.base_index != base_index or _size(newest) - size >= SEGMENT_BYTES_MIN
 
     @property
     def archived_bytes(self) -> int:
-        """Size of the segments whose records the archive has: they go when the disk needs their room."""
+        """The size of the local segments that are already archived, and can be deleted when disk space is
+        needed.
+        """
         volumes = self._log.volumes.listed
         last_index = volumes[-1].last_index if volumes and volumes[-1].is_archived else 0
         return sum(
@@ -128,10 +140,13 @@ class PartitionArchiving:
         )
 
     async def find_spare(self) -> None:
-        """Find out which segments this replica need not keep, because the archive has their records."""
+        """Update ``spare_index``, which says how much of the local log can be deleted because the archive has
+        its records.
+        """
         listed, start = self._log.volumes.listed, self._log.start_offset
         volumes = listed[bisect_right(listed, start, key=lambda volume: volume.end_offset) :]
-        if not any(volume.is_archived for volume in volumes):  # replicas read volumes only that they have
+        # No archive check is needed, because a replica only lists local volumes that it has on disk.
+        if not any(volume.is_archived for volume in volumes):
             self.spare_index = listed[-1].last_index if listed else _NO_LIMIT
             return
         partition, last_index = self._partition, volumes[-1].last_index
@@ -153,7 +168,9 @@ class PartitionArchiving:
         self.spare_index = self.upkeep.confirmed(spare)
 
     def _find_thinned(self, volumes: Sequence[Volume]) -> int:
-        """Up to which index the log has records that retention has removed from these volumes."""
+        """Return the last log index covered by a volume from which queue compaction has removed finished
+        tasks, or 0.
+        """
         partition, expired = self._partition, 0
         if partition.machine.queues.kept_from is not None:
             retention = Retention.of(partition.settings)
@@ -168,10 +185,10 @@ class PartitionArchiving:
         return max(thinned, default=0)
 
     async def run_if_due(self) -> None:
-        """As leader, write complete segments to the archive.
+        """Upload sealed segments to the archive, if this replica is the leader.
 
         Raises:
-            RaftlogError: that is tried again.
+            RaftlogError: the upload failed, and will be retried later.
         """
         partition, archive = self._partition, self._host.archive
         if archive is None or partition.staged is None or self._host.feature_level < AddVolumes.needs_level:
@@ -182,13 +199,13 @@ class PartitionArchiving:
         if self.is_wanted:
             await self._end_large_segment()
         if self._compaction.is_running:
-            return  # other partitions must not wait for that
-        for _ in range(_AT_ONCE if self.is_wanted else 0):  # then it is the other partitions' turn
+            return  # waiting for the compaction would delay other partitions
+        for _ in range(_AT_ONCE if self.is_wanted else 0):  # bounded, so that other partitions get their turn
             if not await self._archive_segments(archive):
                 break
 
     async def _end_large_segment(self) -> None:
-        """End the newest segment if it has enough for a volume, and have it written."""
+        """Roll the active segment if it is large enough to archive, and wait briefly for it to be sealed."""
         segment, loop = self._log.segments[-1], asyncio.get_running_loop()
         is_cut_near = self._host.cut_part.is_next_near
         if _size(segment) < SEGMENT_BYTES * (SEGMENT_PART_BEFORE_CUT if is_cut_near else 1):
@@ -200,12 +217,12 @@ class PartitionArchiving:
             await self._host.store.seal(self._log)
 
     async def finish(self) -> None:
-        """As leader, archive all records that there are, whatever their age.
+        """Archive all of the partition's records, regardless of their age. Only the leader can do this.
 
         Raises:
             Busy: a transaction is open.
-            ArchiveUnavailable, ArchiveRefused: the archive.
-            NotLeader: this replica leads no more.
+            ArchiveUnavailable, ArchiveRefused: the upload failed.
+            NotLeader: this replica is no longer the leader.
         """
         partition, archive, log = self._partition, self._host.archive, self._log
         if archive is None:
@@ -217,9 +234,8 @@ class PartitionArchiving:
             staged, machine = partition.check_serving(), partition.machine
             end = machine.volumes[-1].end_offset if machine.volumes else machine.log_start
             if end >= staged.next_offset:
-                await self.upkeep.store_copies(
-                    machine.volumes
-                )  # of volumes from when the topic was compacted
+                # Local volumes may remain from a time when the topic was compacted.
+                await self.upkeep.store_copies(machine.volumes)
                 return
             if machine.last_stable_offset < machine.next_offset:
                 raise Busy(f"a transaction is open in {partition.name}, see `raftlog transactions list`")
@@ -229,10 +245,11 @@ class PartitionArchiving:
             await asyncio.sleep(_POLL_S)
 
     async def _archive_segments(self, archive: Archive) -> bool:
-        """Write the next complete segments to the archive. Returns whether there are any."""
+        """Upload the next sealed segments to the archive, and return whether there were any."""
         partition = self._partition
         async with self._compaction.changing:
-            segments = self._choose_segments(partition.check_leading())  # it makes room
+            # Archiving frees disk space, so use the check that also passes when the disk is full.
+            segments = self._choose_segments(partition.check_leading())
             if not segments:
                 return False
             with self._compaction.reporting_damage():
@@ -254,7 +271,9 @@ class PartitionArchiving:
             return True
 
     def _bytes_behind(self, last: Segment) -> int:
-        """How much is complete behind a segment. If it grew for ever, the disks would be full one day."""
+        """Return the size of the sealed segments after ``last``. Archiving speeds up with this backlog, which
+        would otherwise fill the disks.
+        """
         return sum(
             _size(each) for each in self._log.segments if each.sealed and each.base_index > last.base_index
         )
@@ -262,7 +281,7 @@ class PartitionArchiving:
     # -- segments --------------------------------------------------------------------------------------------
 
     def _choose_segments(self, staged: PartitionState) -> list[Segment]:
-        """The complete segments behind the volumes, as many as fit into one."""
+        """Return the oldest sealed segments that are not archived yet, as many as fit in one volume file."""
         end = staged.volumes[-1].end_offset if staged.volumes else 0
         last_index = staged.volumes[-1].last_index if staged.volumes else 0
         chosen: list[Segment] = []
@@ -279,7 +298,9 @@ class PartitionArchiving:
         return chosen
 
     def _name(self, made: Sequence[Volume], last_batch_ms: int) -> None:
-        """Propose that everybody reads these volumes from the archive."""
+        """Propose ``AddVolumes`` for these uploaded volume files, so that all replicas can read them from the
+        archive.
+        """
         archived = [
             msgspec.structs.replace(each, is_archived=True, last_batch_ms=last_batch_ms) for each in made
         ]
@@ -287,7 +308,7 @@ class PartitionArchiving:
         refusal: RaftlogError | None = staged.check_command(command)
         if refusal is None:
             self._propose(staged, command)
-        else:  # retention has removed these records meanwhile, or another leader has named others
+        else:  # Retention has deleted these records meanwhile, or another leader has added other volumes.
             logger.debug("%s: volumes in the archive are not needed: %s", self._partition.name, refusal)
 
 

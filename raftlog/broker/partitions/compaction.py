@@ -1,4 +1,5 @@
-"""Compaction: of each key the newest record stays, in volumes below the log.
+"""Log compaction: keeps the newest record of each key, in volumes (immutable record files) that precede the
+Raft log.
 
 ::
 
@@ -6,21 +7,22 @@
               volumes    │ segments    │ growing segment
                                        ▲ border
 
-1. The leader has new volumes made of its volumes and of its complete segments up to a border. Then it reads
-   these volumes, and proposes ``SetVolumes``.
-2. Each follower that applies this gets the volumes from another replica, and then reads them.
-3. Each replica drops its log up to the end of its own volumes.
-4. When all have done that, the leader proposes ``VolumesOnly``: from then on nobody reads aborted records or
-   replaced values below that offset.
+1. The leader builds new volumes from its current volumes and its sealed segments up to a border. It switches
+   to the new volumes and proposes ``SetVolumes``.
+2. Each follower that applies this command fetches the volumes from another replica and switches to them.
+3. Each replica deletes its log up to the end of its own volumes.
+4. Once all replicas have done so, the leader proposes ``VolumesOnly``. From then on, no reader can see
+   aborted records or superseded values below that offset.
 
-A replica never drops anything before it has what replaces it, so it can always read every record, whoever
-fails and whenever (:mod:`raftlog.storage.volumes.replica_volumes`). If the only one that has the new volumes
-is lost, the next leader compacts its own. A replica that is too far behind for the log, or new, gets the
-leader's volumes before its log begins behind them. So it cannot vote for what it cannot read, and a learner
-that has caught up with the log has the volumes.
+A replica never deletes anything before it has the replacement, so it can always read every record, no matter
+which replica fails or when (:mod:`raftlog.storage.volumes.replica_volumes`). If the only replica with the new
+volumes is lost, the next leader compacts its own data. A replica that is new, or too far behind for the log,
+fetches the leader's volumes before it restarts its log after them. A replica therefore never votes for
+records that it cannot read, and a learner that has caught up with the log also has the volumes.
 
-Finished tasks are removed in the same way, from any topic (``thinning.py``). But then the leader reads the
-new volumes only when ``SetVolumes`` is committed: the log says whether a queue was opened before or after.
+Queue compaction (``thinning.py``) removes finished tasks from any topic in the same way. In that case the
+leader switches to the new volumes only after ``SetVolumes`` is committed, because the log order decides
+whether a queue was opened before or after the removal.
 """
 
 from __future__ import annotations
@@ -65,24 +67,28 @@ from raftlog.storage.volumes.replica_volumes import cover
 logger = logging.getLogger("raftlog.broker")
 
 PATIENCE_MS: Final = 30_000
-"""A leader that lacks the volumes that the state names waits this long for a replica that has them, before it
-compacts its own."""
+"""A leader that lacks the volume files listed in the replicated state waits this long for a replica that has
+them, before it compacts its own data. Also the backoff after a failed compaction.
+"""
 READER_PAUSE_MS: Final = 10_000
-"""When another replica has got nothing of the volumes for so long, they may be replaced."""
+"""Volume files are not replaced until this long after another replica last downloaded from them."""
 _READ_BYTES: Final = 1 << 20
 VOLUMES_ONLY_PER_RETENTION: Final = 16
-"""How many offsets of ``VolumesOnly`` the state remembers at most."""
+"""Maximum number of ``VolumesOnly`` commands per ``delete_retention_ms``, which bounds how many of their
+offsets the state stores.
+"""
 _POLL_S: Final = 0.02
 
 
 @dataclass(frozen=True, slots=True)
 class Compaction:
-    """When a partition is compacted.
+    """The rules that decide when a partition is compacted.
 
     Args:
-        dirty_ratio: when more than this part of its bytes is new.
-        lag_min_ms: only records older than this are.
-        lag_max_ms: when a new record is older than this, whatever the ratio; None: there is no such limit.
+        dirty_ratio: compact when more than this fraction of the partition's bytes is uncompacted.
+        lag_min_ms: only records older than this are compacted.
+        lag_max_ms: compact regardless of the ratio once an uncompacted record is older than this. None
+            disables the limit.
     """
 
     dirty_ratio: float
@@ -91,7 +97,7 @@ class Compaction:
 
     @classmethod
     def of(cls, config: TopicConfig) -> Self | None:
-        """As the topic's settings say; None: it is not compacted."""
+        """Build the rules from a topic's settings, or return None if the topic is not compacted."""
         if not config.is_compacted:
             return None
         return cls(
@@ -101,14 +107,14 @@ class Compaction:
     def choose(
         self, segments: Sequence[Segment], clean_end: int, clean_bytes: int, stable: int, now_ms: int
     ) -> list[Segment]:
-        """The segments to compact now, oldest first; [] if it is not time yet.
+        """Return the segments to compact now, oldest first, or an empty list if compaction is not due.
 
         Args:
-            segments: of the log, oldest first.
-            clean_end: record offset at which the present volumes end.
-            clean_bytes: their size.
-            stable: the last stable offset: no open transaction begins below it.
-            now_ms: leader time.
+            segments: the log's segments, oldest first.
+            clean_end: the offset at which the already compacted records end.
+            clean_bytes: the size of the already compacted records.
+            stable: the last stable offset, below which no transaction is open.
+            now_ms: the current log time.
         """
         chosen = self.find_ripe(segments, clean_end, stable, now_ms)
         if not chosen:
@@ -116,13 +122,14 @@ class Compaction:
         dirty_bytes = sum(segment.end_position - SEGMENT_HEADER_BYTES for segment in chosen)
         is_dirty = dirty_bytes > self.dirty_ratio * (clean_bytes + dirty_bytes)
         is_late = self.lag_max_ms is not None and chosen[0].first_batch_ms < now_ms - self.lag_max_ms
-        lacks_records = any(segment.missing for segment in chosen)  # only volumes get an archive past these
+        # Archiving can only get past lost records once they are compacted into volumes.
+        lacks_records = any(segment.missing for segment in chosen)
         return chosen if is_dirty or is_late or lacks_records else []
 
     def find_ripe(
         self, segments: Sequence[Segment], clean_end: int, stable: int, now_ms: int
     ) -> list[Segment]:
-        """The segments that may be compacted. The arguments are those of :meth:`choose`."""
+        """Return the segments that are eligible for compaction. For the arguments, see :meth:`choose`."""
         ripe: list[Segment] = []
         for segment in _complete(segments, clean_end, stable):
             is_old = segment.last_batch_ms <= now_ms - self.lag_min_ms
@@ -133,12 +140,14 @@ class Compaction:
 
 
 class PartitionCompaction:
-    """The part of one replica in the compaction of its partition.
+    """Compacts a partition while this replica leads, and keeps the replica's volume files in sync with the
+    replicated state.
 
     Args:
         partition: the replica.
-        propose: proposes a command that was decided against the staged state.
-        store_copies: has the archive, if there is one, keep copies of these volumes.
+        propose: proposes a command that was validated against the staged state (including uncommitted
+            entries).
+        store_copies: uploads copies of these volume files to the archive, if there is one.
     """
 
     def __init__(
@@ -156,35 +165,41 @@ class PartitionCompaction:
         self._replica_id: Final = partition.log.spec.replica_id
         self._transfer = VolumeTransfer(self._host.router, self._replica_id, partition.hosts, self._volumes)
         self.changing: Final = asyncio.Lock()
-        """Held by whoever makes, gets or replaces volumes."""
+        """Held while volume files are being built, fetched or replaced."""
         self.thinning: Final = Thinning(partition, self._volumes.full_bytes)
         self._compacting: asyncio.Task[list[Volume]] | None = None
         self._read_ms = -READER_PAUSE_MS
-        """When another replica last got a part of a volume from here."""
+        """When another replica last downloaded part of a volume file from this one."""
         self._last_times: dict[Volume, int] = {}
-        """Leader time of the last entry in each volume, once it was read."""
+        """Caches the log time of the last entry in each volume file."""
         self._oldest = -1, 0
-        """(log start, leader time of the first batch from there on), as found last in a volume."""
+        """Caches (log start offset, log time of the first batch from that offset), as last read from a volume
+        file.
+        """
         self._counted: tuple[Volume | None, int, int] = None, 0, 0
-        """(first volume, offset up to which its records were counted, their number)."""
+        """Caches the progress of counting records: (first volume file, offset reached, records counted)."""
         self._paused_until_ms = 0
-        """When to compact again after a failure."""
+        """After a failure, compaction is not retried before this time."""
         self._lacking_since_ms = -1
-        """Since when this leader lacks volumes that the state names; -1: it does not."""
+        """When this leader first found that it lacks volume files listed in the replicated state, or -1 if it
+        has them all.
+        """
 
     @property
     def is_running(self) -> bool:
-        """Whether this leader is making volumes, which may take minutes."""
+        """Whether this leader is building volume files, which can take minutes."""
         return self._compacting is not None
 
     @property
     def clean_bytes(self) -> int:
-        """Bytes of the records that the last compaction has left."""
+        """The size of the records that the last compaction kept."""
         return self._volumes.size_bytes
 
     @property
     def dirty_bytes(self) -> int:
-        """Bytes that were written since, whether or not they can be compacted yet."""
+        """The number of bytes written since the last compaction, whether or not they are eligible for
+        compaction yet.
+        """
         end = self._volumes.end_offset
         return sum(
             segment.append_position - SEGMENT_HEADER_BYTES
@@ -194,7 +209,9 @@ class PartitionCompaction:
 
     @property
     def droppable_index(self) -> int:
-        """The log may be dropped up to this index, because volumes replace it; 0: it may not."""
+        """The log index up to which volume files replace the log, so that it can be deleted, or 0 if there is
+        none.
+        """
         last = self._volumes.listed[-1] if self._volumes.listed else None
         for segment in self._log.segments:
             if last is not None and (segment.last_index, segment.last_crc) == (
@@ -205,23 +222,26 @@ class PartitionCompaction:
         return 0
 
     def _are_of_this_log(self) -> bool:
-        """Whether the log continues the volumes. After the loss of a majority they may hold records that the
-        others have lost. Then the log stays until another replica, whose volumes fit, has it compacted."""
+        """Return whether the log continues where the volume files end.
+
+        After the loss of a majority, the volumes may contain records that the other replicas have lost. The
+        log is then kept until a replica whose volumes match it compacts it.
+        """
         return self._volumes.end_offset <= self._log.start_offset or self.droppable_index > 0
 
     # -- every replica ---------------------------------------------------------------------------------------
 
     async def follow(self) -> None:
-        """Get the volumes that the state names, and read them from then on.
+        """Fetch the volume files that the replicated state lists, and switch to them.
 
         Raises:
-            StorageFull, StorageFailed, DamagedData: that is tried again.
+            StorageFull, StorageFailed, DamagedData: the attempt failed, and will be retried later.
         """
         partition, volumes = self._partition, self._volumes
         if not (partition.machine.volumes or volumes.listed or volumes.is_incomplete):
             return
         if self.changing.locked():
-            return  # this leader makes new ones, which may take minutes
+            return  # this leader is building new volumes, which can take minutes
         async with self.changing:
             self.find_gap()
             named, start = partition.machine.volumes, partition.machine.log_start
@@ -242,19 +262,23 @@ class PartitionCompaction:
             self.find_gap()
 
     def find_gap(self) -> None:
-        """Note whether records are missing below the log, which can be so after a repair."""
+        """Record whether any records before the start of the local log are missing, which can happen after a
+        repair.
+        """
         machine, volumes = self._partition.machine, self._volumes
         if machine.volumes or volumes.listed or volumes.is_incomplete:
             volumes.is_incomplete = not cover(volumes.listed, machine.log_start, self._log.start_offset)
 
     async def _take_from(self, member: int, end: int) -> bool:
-        """Get the volumes that another replica reads, if they reach ``end``, and read them. Returns whether
-        this replica then has all records below ``end``."""
+        """Fetch another replica's volume files and switch to them, provided that they reach ``end``.
+
+        Return whether this replica then has all records below ``end``.
+        """
         try:
             found = await self._transfer.ask(member)
-        except IncompatibleVersion:  # from a release without volumes
+        except IncompatibleVersion:  # the other broker runs a release that has no volumes
             return True
-        except RaftlogError as error:  # its broker may be down, and others may have the same
+        except RaftlogError as error:  # its broker may be down, and other replicas may have the same volumes
             logger.debug("replica %d cannot be asked for its volumes: %s", member, error)
             return False
         start = max(self._partition.machine.log_start, found.log_start)
@@ -266,13 +290,18 @@ class PartitionCompaction:
         )
 
     async def prepare_snapshot(self, snapshot: LogSnapshot) -> bool:
-        """Get the leader's volumes before the log begins anew behind them. So this replica never lacks
-        records that it could read before. Returns whether it has them."""
+        """Fetch the leader's volume files before a snapshot replaces the log, and return whether that
+        succeeded.
+
+        This order ensures that the replica never loses records that it could read before.
+        """
         async with self.changing:
             return await self._take_from(self._partition.node.leader, snapshot.next_offset)
 
     async def describe_stored(self) -> list[StoredVolume]:
-        """The volumes below the log, for retention."""
+        """Return the end offset, size and age of each volume file that precedes the local log, for
+        retention.
+        """
         volumes, found = self._volumes, []
         for volume in volumes.listed:
             if volume.end_offset > self._log.start_offset:
@@ -291,11 +320,12 @@ class PartitionCompaction:
         return found
 
     async def find_expired(self, old_ms: int, due_ms: int) -> int:
-        """The offset below which all records in volumes are older than the leader time ``old_ms``. If none is
-        older than ``due_ms``, which is earlier, this is the log start.
+        """Return the offset below which all records in volume files are older than the log time ``old_ms``.
 
-        Compaction merges old records with new ones, so that a volume may never get old as a whole. Those in
-        the archive do, and to look into them would take its store.
+        If no record is older than ``due_ms``, which is earlier than ``old_ms``, return the log start offset.
+
+        This search is needed because compaction merges old records with new ones, so a volume may never
+        expire as a whole. Archived volumes do expire as a whole, and searching them would require downloads.
         """
         start = self._partition.machine.log_start
         if any(volume.is_archived for volume in self._volumes.listed):
@@ -307,7 +337,7 @@ class PartitionCompaction:
             self._oldest = start, (await self._batch_from(start)).leader_time_ms
         if self._oldest[1] >= due_ms:
             return start
-        while start < end:  # times never decrease
+        while start < end:  # binary search, since log times never decrease
             middle = (start + end) // 2
             batch = await self._batch_from(middle)
             if batch.leader_time_ms < old_ms:
@@ -317,13 +347,14 @@ class PartitionCompaction:
         return start
 
     async def _batch_from(self, offset: int) -> Entry:
-        """The batch in a volume that contains this offset or is the next one after it."""
+        """Return the batch from a volume file that contains this offset, or else the next batch after it."""
         (frames,) = await self._volumes.read(offset, 1)
         return Entry.parse(frames, check=False)
 
     async def count_gaps_below_start(self) -> int:
-        """How many offsets below the log start have no record in the first volume, which also has later
-        offsets."""
+        """Count the offsets without a record that lie below the log start offset in the first volume file, if
+        that file extends past the log start.
+        """
         start = self._partition.machine.log_start
         volume = next(iter(self._volumes.listed), None)
         if volume is None or not volume.base_offset < start < volume.end_offset <= self._log.start_offset:
@@ -344,14 +375,16 @@ class PartitionCompaction:
         return max(start - volume.base_offset - records - within, 0)
 
     def describe(self) -> VolumesResponse:
-        """What this replica has of the records below its log, for others."""
+        """Describe this replica's volume files and start offsets, in response to another replica's
+        request.
+        """
         volumes, start, begin = self._volumes, self._partition.machine.log_start, self._log.start_offset
         if not (volumes.listed or volumes.is_incomplete):
-            start = max(start, begin)  # nothing is left below its log
+            start = max(start, begin)  # this replica has no records before its local log
         return VolumesResponse(volumes.listed, start, begin)
 
     async def serve_bytes(self, request: VolumeBytesRequest) -> tuple[VolumeBytesResponse, bytes]:
-        """Give a part of a volume to another replica."""
+        """Read a chunk of a volume file for another replica."""
         if request.volume not in self._volumes.listed or request.position < 0:
             return VolumeBytesResponse(), b""
         self._read_ms = self._host.now_ms()
@@ -361,10 +394,10 @@ class PartitionCompaction:
     # -- the leader ------------------------------------------------------------------------------------------
 
     async def run_if_due(self) -> None:
-        """As leader, compact the partition if that is due.
+        """Compact the partition if that is due and this replica is the leader.
 
         Raises:
-            RaftlogError: that is tried again.
+            RaftlogError: the compaction failed, and will be retried later.
         """
         partition = self._partition
         if partition.staged is None or not self._host.follows_metadata:
@@ -392,12 +425,16 @@ class PartitionCompaction:
             due = self.thinning.choose(
                 volumes.listed, rules.find_ripe(segments, volumes.end_offset, stable, now_ms)
             )
-            if due is not None:  # with all volumes, or an older record of a key could outlive the newest
+            # Compact all volumes, or an older record of a key could outlive the newest one.
+            if due is not None:
                 await self._compact(due[0].segments, due[1])
 
     async def finish(self) -> None:
-        """As leader, have all records in volumes, and copies of these in the archive. Raises as
-        :meth:`PartitionArchiving.finish`."""
+        """Move all records into volume files, and upload copies of those to the archive. Only the leader can
+        do this.
+
+        Raises the same errors as :meth:`PartitionArchiving.finish`.
+        """
         partition, log, volumes = self._partition, self._log, self._volumes
         if any(volume.is_archived for volume in volumes.listed):
             async with self.changing:
@@ -405,10 +442,10 @@ class PartitionCompaction:
         while True:
             staged, machine = partition.check_serving(), partition.machine
             if _end_of(machine) >= staged.next_offset:
-                break  # also applied: a snapshot names these volumes
+                break  # SetVolumes is already applied, so a snapshot will list these volumes
             if machine.last_stable_offset < machine.next_offset:
                 raise Busy(f"a transaction is open in {partition.name}, see `raftlog transactions list`")
-            async with self.changing:  # a compaction that runs may replace volumes
+            async with self.changing:  # wait for any running compaction, which may replace volumes
                 segments = [
                     each for each in log.segments if each.sealed and each.end_offset > volumes.end_offset
                 ]
@@ -430,8 +467,9 @@ class PartitionCompaction:
         await self._store_copies(volumes.listed)
 
     async def _bring_back(self) -> None:
-        """The topic was archived before it became compacted. Get its volumes, which compaction reads and
-        replaces."""
+        """Download the archived volume files of a topic that has since become compacted, so that compaction
+        can read and replace them.
+        """
         if self._host.archive is None:
             return
         files = [_as_file(volume) for volume in self._volumes.listed]
@@ -440,7 +478,7 @@ class PartitionCompaction:
             self._name_volumes()
 
     async def _get_from_archive(self, files: Sequence[Volume]) -> None:
-        """Get those of these volumes that are not on this disk."""
+        """Download any of these volume files that are not on the local disk."""
         archive, volumes = self._host.archive, self._volumes
         for volume in files:
             if archive is not None and not await volumes.has(volume):
@@ -449,7 +487,7 @@ class PartitionCompaction:
                     raise DamagedData(f"{source.path} is damaged", path=source.path, position=0)
 
     def stop(self) -> None:
-        """This replica leads no more: end a compaction that runs."""
+        """Cancel any running compaction, because this replica is no longer the leader."""
         if self._compacting is not None:
             self._compacting.cancel()
 
@@ -459,10 +497,10 @@ class PartitionCompaction:
         if now_ms < self._paused_until_ms or not self._are_of_this_log():
             return False
         if volumes.end_offset > (staged.volumes[-1].end_offset if staged.volumes else staged.log_start):
-            self._name_volumes()  # what was proposed before is lost
+            self._name_volumes()  # the earlier proposal was lost
             return False
         has_named = volumes.listed == staged.volumes or (
-            # The archive gets new volumes more often than replicas look for them.
+            # Ignore archived volumes, which are added more often than replicas refresh their lists.
             not partition.settings.is_compacted
             and _files_among(volumes.listed) == _files_among(staged.volumes)
         )
@@ -471,19 +509,22 @@ class PartitionCompaction:
         elif self._lacking_since_ms < 0:
             self._lacking_since_ms = now_ms
         if self._lacking_since_ms >= 0 and now_ms - self._lacking_since_ms < PATIENCE_MS:
-            return False  # another replica may have them
+            return False  # another replica may still supply the missing volumes
         if volumes.is_impaired and len(partition.node.conf.voters) > 1:
-            # Nobody has what is damaged here. Another replica may still have what these volumes replace, and
-            # has to lead to compact that.
+            # No replica has an intact copy of the damaged volumes. Another replica may still have the data
+            # that they replaced, but it must become the leader to compact that data.
             self._lacking_since_ms = -1
             partition.node.step_down(now_ms)
             self._host.mark(partition)
             return False
-        return now_ms - self._read_ms >= READER_PAUSE_MS  # whoever gets them would have to begin anew
+        # Replacing the volumes would force a replica that is downloading them to start over.
+        return now_ms - self._read_ms >= READER_PAUSE_MS
 
     @contextmanager
     def reporting_damage(self) -> Iterator[None]:
-        """Have damage repaired that is found while volumes are made: perhaps nobody else reads there."""
+        """Report any damaged file found while building volumes, so that it gets repaired. Nothing else may
+        ever read that file.
+        """
         try:
             yield
         except DamagedData as error:
@@ -505,7 +546,8 @@ class PartitionCompaction:
         )
         if made is None:
             return
-        with suppress(ArchiveUnavailable, ArchiveRefused):  # it is tried again, and cuts wait for it
+        # The upload is retried later, and archive cuts (cluster snapshots) wait for it.
+        with suppress(ArchiveUnavailable, ArchiveRefused):
             await self._store_copies(made)
         if finished is not None:
             try:
@@ -522,7 +564,9 @@ class PartitionCompaction:
         return machine.aborted_in(segments[0].base_offset, segments[-1].end_offset) if segments else []
 
     async def _make(self, work: Coroutine[Any, Any, list[Volume]]) -> list[Volume] | None:
-        """Have volumes made. None: the leadership has ended."""
+        """Run ``work`` as a cancellable task and return the volume files that it built, or None if leadership
+        ended.
+        """
         self._compacting = asyncio.ensure_future(work)
         try:
             with self.reporting_damage():
@@ -542,7 +586,7 @@ class PartitionCompaction:
     # -- finished tasks --------------------------------------------------------------------------------------
 
     async def _thin_if_due(self) -> None:
-        """Remove finished tasks of a topic that is not compacted."""
+        """Run queue compaction, which removes finished tasks, on a topic that does not use log compaction."""
         partition, staged = self._partition, self._partition.staged
         if (
             staged is None
@@ -568,7 +612,9 @@ class PartitionCompaction:
                 await self._thin(*due)
 
     async def _make_up_for_lost(self) -> None:
-        """No replica has the volumes that the state names. Get them from the archive, or name others."""
+        """Recover when no replica has the volume files that the state lists, by downloading them from the
+        archive or proposing replacements.
+        """
         volumes, machine = self._volumes, self._partition.machine
         named, end = machine.volumes, _end_of(machine)
         with suppress(DamagedData, FileNotFoundError):
@@ -592,9 +638,8 @@ class PartitionCompaction:
             await self._store_copies(files)
             made, others = files, _files_among((*rewrite.before, *rewrite.after))
             size = sum(each.length for each in (*files, *others))
-            if (
-                self._host.archive is not None and size > self._volumes.full_bytes
-            ):  # they may not fit on the disks
+            if self._host.archive is not None and size > self._volumes.full_bytes:
+                # Keep large volumes only in the archive, because they may not fit on the disks.
                 made = [msgspec.structs.replace(each, is_archived=True) for each in files]
             await self._commit((*rewrite.before, *made, *rewrite.after), made, finished)
         except (ArchiveUnavailable, ArchiveRefused):
@@ -604,7 +649,9 @@ class PartitionCompaction:
             await self._volumes.remove(_files_among(files))
 
     async def _rewrite(self, rewrite: Rewrite, finished: Runs) -> list[Volume]:
-        """Make its volumes. Those that have to be read and are in the archive are here meanwhile."""
+        """Build the new volume files for a rewrite. Archived inputs that must be read are downloaded
+        temporarily.
+        """
         inputs = [_as_file(each) if is_read(each, finished) else each for each in rewrite.volumes]
         fetched = [each for each in inputs if each not in rewrite.volumes]
         made: list[Volume] = []
@@ -619,19 +666,22 @@ class PartitionCompaction:
             )
             return made
         finally:
-            same = {each.sha256 for each in made}  # these have the same files
+            # an unchanged volume shares its file with the downloaded input
+            same = {each.sha256 for each in made}
             await self._volumes.remove([each for each in fetched if each.sha256 not in same])
 
     async def _commit(
         self, volumes: Sequence[Volume], made: Sequence[Volume], finished: Finished | None
     ) -> None:
-        """Have the state name these volumes, if those that were made still have all tasks, and read them."""
+        """Commit ``SetVolumes`` and switch to these volume files, unless a queue now needs tasks that the new
+        files omit.
+        """
         partition, command = self._partition, SetVolumes(tuple(volumes))
         staged = partition.check_serving()
         if finished is not None and not self.thinning.still_holds(finished):
             return
         if staged.check_command(command) is not None:
-            return  # retention has removed these records meanwhile
+            return  # retention has deleted these records meanwhile
         if finished is not None:
             self.thinning.note_made(volumes, made, finished)
         self._propose(staged, command)
@@ -643,13 +693,15 @@ class PartitionCompaction:
     # -- proposals -------------------------------------------------------------------------------------------
 
     def _name_volumes(self) -> None:
-        """Propose that all replicas read the volumes that this leader reads."""
+        """Propose that all replicas switch to the volume files that this leader uses."""
         staged, command = self._partition.check_serving(), SetVolumes(self._volumes.listed)
-        if staged.check_command(command) is None:  # else retention has removed them meanwhile
+        if staged.check_command(command) is None:  # otherwise retention has deleted them meanwhile
             self._propose(staged, command)
 
     async def _report_volumes_only(self, reached: int) -> None:
-        """Once every replica reads volumes up to an offset, ``reached`` at most, say so in the log."""
+        """Propose ``VolumesOnly`` for the offset, at most ``reached``, below which every replica reads only
+        from volume files.
+        """
         partition = self._partition
         staged = partition.check_serving()
         offset, since_ms = staged.volumes_only[-1] if staged.volumes_only else (0, 0)
@@ -670,18 +722,22 @@ class PartitionCompaction:
 
 
 def _end_of(state: PartitionState) -> int:
-    """Up to which offset nobody needs the log."""
+    """Return the offset below which the log is no longer needed, because its records are deleted or in volume
+    files.
+    """
     return max(state.volumes[-1].end_offset if state.volumes else 0, state.log_start)
 
 
 def _complete(segments: Sequence[Segment], start: int, stable: int) -> list[Segment]:
-    """The sealed segments with records from ``start`` on, up to the last stable offset."""
+    """Return the sealed segments that have records at or after ``start`` and end by the last stable
+    offset.
+    """
     found = takewhile(lambda each: each.sealed and each.end_offset <= stable, segments)
     return [each for each in found if each.end_offset > start]
 
 
 def _files_among(volumes: Sequence[Volume]) -> list[Volume]:
-    """Those that replicas have on their disks."""
+    """Return the volumes that are stored on the replicas' disks, rather than only in the archive."""
     return [each for each in volumes if not each.is_archived]
 
 
@@ -690,7 +746,7 @@ def _as_file(volume: Volume) -> Volume:
 
 
 def _count_below(batch: Buffer, header: BatchHeader, end: int) -> int:
-    """How many records of a batch have offsets below ``end``."""
+    """Return the number of records in a batch whose offsets are below ``end``."""
     offsets = max(end - header.base_offset, 0)
     if offsets and header.record_count < header.next_offset - header.base_offset:
         with suppress(CorruptBatch):

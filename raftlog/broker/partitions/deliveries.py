@@ -1,11 +1,12 @@
-"""Who works on which task of a queue, as the leader of one partition knows it.
+"""Tracks, on the leader of one partition, which worker holds which task of a queue.
 
-This is the leader's memory only. It avoids that two workers do the same, and nothing that has to be right
-depends on it: what is finished is in the log (``raftlog/state/queues.py``). ``task_finder`` reads which
-offsets are tasks, and the methods here move them between the places of ``task_table``.
+This state exists only in the leader's memory. It keeps two workers from processing the same task, but
+correctness does not depend on it, because finished tasks are recorded in the log
+(``raftlog/state/queues.py``). ``task_finder`` scans the log for tasks, and the methods here move them between
+the states defined in ``task_table``.
 
-A new leader does not know who has what. It holds back the older tasks until workers have told it
-(:meth:`Deliveries.claim`), and for as long as they still do.
+A new leader does not know who holds which task. It therefore withholds older tasks until workers have claimed
+theirs (:meth:`Deliveries.claim`), and keeps waiting while claims are still arriving.
 """
 
 from __future__ import annotations
@@ -38,51 +39,60 @@ from raftlog.storage.segments.segment import batch_base_offset, batch_fields
 logger = logging.getLogger("raftlog.broker")
 
 CLAIM_MS: Final = 2_000
-"""A new leader gives out older tasks when nobody has claimed any for this long."""
+"""A new leader starts delivering older tasks once no worker has claimed any for this long."""
 CLAIM_MS_MAX: Final = 30_000
-"""It waits no longer than this, even if some still do."""
+"""Maximum time that a new leader waits for claims, even if they are still arriving."""
 GAPS_MAX: Final = 1_000_000
-"""With so many gaps between finished tasks, or so many times at which tasks are due, only the oldest ones
-are given out."""
+"""Once a queue has this many gaps between finished tasks, or this many due times, only its oldest tasks are
+delivered.
+"""
 FAILED_MAX: Final = 100_000
-"""The same with so many tasks that have failed. With twice as many, the first failure of further tasks is not
-counted."""
+"""Once a queue has this many failed tasks, only its oldest tasks are delivered. At twice this number, first
+failures of other tasks are no longer counted.
+"""
 FILL_MAX: Final = 10_000
-"""So many tasks a worker gets beyond those that it wants, because they are in the same batch."""
+"""Maximum number of extra tasks that a worker gets because they are in the same batch as those it asked
+for.
+"""
 _READS_MAX: Final = 32
-"""After so many reads a look ends, and the next one goes on."""
+"""Maximum number of log reads per scan for tasks. The next scan continues from there."""
 _COUNTED_MAX: Final = 10_000
 _TIMER_S_MAX: Final = 60.0
-"""The wall clock may be set meanwhile."""
+"""Maximum timer delay, because the wall clock may be adjusted in the meantime."""
 _RESULT_BYTES_MAX: Final = 1 << 20
-"""A command with so many bytes of results takes no further ones."""
+"""No more results are added to a command once its results exceed this size."""
 _UNAVAILABLE: Final = Place.NO_TASK, Place.HELD, Place.ENDING, Place.STAGED
 
 
 class Given(NamedTuple):
-    """What a worker gets of one partition."""
+    """The tasks that are delivered to a worker from one partition."""
 
     tasks: Runs
     frames: list[Buffer]
-    """With the batches that have these tasks, and what else is in them."""
+    """The log frames of the batches that contain these tasks. The batches may also contain other records."""
     failed: list[tuple[int, int]]
-    """(offset, how often it has failed) for those that have."""
+    """Pairs of (offset, failed attempts) for the tasks that have failed before."""
     is_suspect: bool = False
-    """The only task here may have killed its last worker."""
+    """True if this delivery is a single task that may have crashed its previous worker."""
 
 
 class Terms(NamedTuple):
-    """How workers get tasks that leave more to the broker than ours do."""
+    """Delivery rules for clients that, unlike raftlog's own workers, leave attempt counting to the broker
+    (Kafka share groups).
+    """
 
     attempts_max: int
-    """With so many attempts a task is finished."""
+    """The broker finishes a task once it has had this many attempts."""
     fills: bool = False
-    """They may get more tasks than they want: the rest of the last batch."""
+    """Whether a worker may get the rest of the last batch, even if that exceeds the number of tasks it asked
+    for.
+    """
     exceeds: bool = True
-    """They may get more bytes than they want: a first batch that is larger. They never get a second one that
-    does not fit."""
+    """Whether the first batch may exceed the worker's byte limit. Later batches must always fit."""
     write_dead_letters: Callable[[Runs], None] | None = None
-    """Takes over the tasks that had all attempts, as the worker ``DEAD_LETTER_WRITER``, and finishes them."""
+    """Dead-letters and finishes tasks that have no attempts left. They are first leased to the pseudo-worker
+    ``DEAD_LETTER_WRITER``.
+    """
 
 
 DEAD_LETTER_WRITER: Final = "dead letters"
@@ -91,48 +101,49 @@ DEAD_LETTER_WRITER: Final = "dead letters"
 ERROR: Final = "error"
 LOST_WORKER: Final = "worker"
 TIME_LIMIT: Final = "time"
-"""Why attempts have failed, for metrics."""
+"""The three values above are metric labels for the reason why an attempt failed."""
 
 
 class Counts(Protocol):
-    """Counts how tasks have ended."""
+    """Counters of finished tasks and failed attempts."""
 
     finished: int
     failed: dict[str, int]
 
 
 class QueueNews(Protocol):
-    """Hears what happens to the tasks of a queue."""
+    """Receives notifications about the tasks of a queue."""
 
     @property
     def ended(self) -> Counts:
-        """Counts how they have ended."""
+        """The counters of finished tasks and failed attempts."""
 
     def wake(self) -> None:
-        """There may be tasks to give out."""
+        """Signal that there may be tasks to deliver."""
 
     def lost(self, worker: str, partition: int, tasks: Runs) -> None:
-        """These are not the worker's any more."""
+        """Notify a worker that it no longer holds these tasks."""
 
     def count_of_lost(self, worker: str, tasks: int) -> int:
-        """Of how many of so many tasks that a worker has lost the attempt is counted."""
+        """Return how many of the ``tasks`` tasks that a worker has lost should count as failed attempts."""
 
 
 class Deliveries:
-    """The tasks of one queue in one partition, during one leadership.
+    """Tracks and delivers the tasks of one queue in one partition, for the duration of one leadership.
 
     Args:
-        replica: the leader.
-        group: of the queue.
-        claims_below: other leaders may have given out tasks below this offset.
-        since_ms: when this one began to serve.
-        news: of whom workers ask for tasks.
-        end_before: writes the marker of a producer's previous transaction, if that is open here.
+        replica: the leader replica.
+        group: the queue's group.
+        claims_below: earlier leaders may have delivered tasks below this offset.
+        since_ms: when this leader started serving.
+        news: the broker-wide queue object from which workers request tasks.
+        end_before: writes the marker of a producer's previous transaction, if that is still open in this
+            partition.
 
     Attributes:
-        leases: worker -> the tasks that it has.
-        keys: the lines of tasks with the same key; None: there are none.
-        priorities: None: the oldest tasks go first.
+        leases: maps each worker to the tasks that it holds.
+        keys: the per-key queues, or None if tasks are neither ordered nor rate-limited by key.
+        priorities: the priority index, or None if the oldest tasks are delivered first.
     """
 
     def __init__(
@@ -153,7 +164,7 @@ class Deliveries:
         self._is_closed = False
         queue = self._queue
         self._start = queue.start
-        """Nothing below is known here any more."""
+        """All state for offsets below this one has been discarded."""
         self._finder = TaskFinder(replica, queue)
         self._table = TaskTable()
         self._table.move(queue.staged, Place.STAGED)
@@ -162,16 +173,20 @@ class Deliveries:
         self.keys: KeyOrder | None = None
         self.priorities: Priorities | None = None
         self._suspects = Runs()
-        """Tasks that may have killed a worker. They are given out alone, so that they take no others with
-        them."""
+        """Tasks that may have crashed a worker. Each is delivered alone, so that another crash does not
+        affect other tasks.
+        """
         self._attempts_max: dict[str, int] = {}
-        """Worker -> with how many attempts its tasks are finished, for those who leave that to the broker. 0:
-        somebody writes dead letters for them."""
+        """The attempt limit of each worker that leaves attempt counting to the broker. A limit of 0 means
+        that exhausted tasks are dead-lettered instead of being finished here.
+        """
         self._cancelling = Runs()
-        """Tasks that a transaction finishes for somebody who does not have them."""
+        """Tasks that an open transaction finishes on behalf of a client that does not hold them, as in a
+        cancellation.
+        """
         self._progress: dict[int, tuple[float, str]] = {}
         self._due = TaskTimes()
-        """By the wall clock, as the tasks say."""
+        """The due times of delayed tasks, taken from their headers and measured by the wall clock."""
         self._pauses = TaskTimes()
         self._limits = TaskTimes()
         self._timer: asyncio.TimerHandle | None = None
@@ -184,12 +199,14 @@ class Deliveries:
 
     @property
     def _queue(self) -> QueueState:
-        """The queue as this leader has decided, committed or not."""
+        """The queue's staged state, which includes this leader's uncommitted entries."""
         staged = self._replica.check_leading()
         return staged.queues.queue(self.group)
 
     def close(self, error: RaftlogError) -> None:
-        """The leadership is over, or the queue begins anew. Whoever waits gets the error."""
+        """Shut down because leadership has ended or the queue was reset. Pending acknowledgements fail with
+        ``error``.
+        """
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -197,8 +214,9 @@ class Deliveries:
         settlement.answer(error)
 
     def arrange(self, *, by_key: bool, by_priority: bool, has_key_rate: bool) -> None:
-        """From now on give out one task of a key at a time, or those of a higher priority first, or be ready
-        to limit the rate of each key. None of these ends before the leadership does."""
+        """Enable per-key ordering, priorities or per-key rate limits. Once enabled, each stays on until
+        leadership ends.
+        """
         keys, priorities = self.keys, self.priorities
         has_lines = keys is not None and keys.is_ordered >= by_key
         if (has_lines or not (by_key or has_key_rate)) and (priorities is not None or not by_priority):
@@ -213,11 +231,13 @@ class Deliveries:
         for place in (Place.FREE, Place.DELAYED, Place.BEHIND):
             self._table.move(self._table[place].copy(), Place.UNSEEN)
 
-    # -- look ------------------------------------------------------------------------------------------------
+    # -- scanning --------------------------------------------------------------------------------------------
 
     @property
     def available(self) -> int:
-        """About how many tasks may be given out now. More than 0 if there is one."""
+        """An estimate of how many tasks can be delivered now. It is positive whenever there is at least
+        one.
+        """
         if self._has_too_many_times:
             return self._free.size
         unread = self._finder.count(self._held_below, self._replica.machine.last_stable_offset)
@@ -225,17 +245,19 @@ class Deliveries:
 
     @property
     def free(self) -> int:
-        """How many tasks are known that may be given out now."""
+        """The number of tasks that have been scanned and can be delivered now."""
         return self._free.size
 
     @property
     def held(self) -> int:
-        """How many tasks workers have."""
+        """The number of tasks leased to workers."""
         return self._table.leased.size
 
     @property
     def _held_below(self) -> int:
-        """Tasks below are not given out yet. If keys have lines, the later ones have to wait, too."""
+        """Tasks below this offset are withheld until workers have claimed theirs. With per-key queues, all
+        tasks are withheld.
+        """
         return OFFSET_MAX - 1 if self._claims_below and self.keys is not None else self._claims_below
 
     @property
@@ -243,11 +265,11 @@ class Deliveries:
         return len(self._due) >= GAPS_MAX
 
     async def look(self, wanted: int) -> bool:
-        """Find tasks, until so many are free or all committed records were looked at; with priorities, until
-        all were. Returns False if that takes further looks.
+        """Scan the log until ``wanted`` tasks are free or all committed records are scanned. With priorities,
+        scan all records. Return False if another call is needed to finish.
 
         Raises:
-            NotLeader, StorageFailed, DamagedData: as :meth:`give`.
+            NotLeader, StorageFailed, DamagedData: see :meth:`give`.
         """
         finder = self._finder
         for number in range(_READS_MAX):
@@ -257,7 +279,8 @@ class Deliveries:
             if start is None or has_enough or self._has_too_many_times or self._is_closed:
                 return True
             if number:
-                await asyncio.sleep(0)  # the log's end is in memory, and others need the loop, too
+                # Yield to the event loop, because reads from the in-memory end of the log never do.
+                await asyncio.sleep(0)
             try:
                 frames = await finder.read(start)
             except DamagedData:
@@ -296,7 +319,9 @@ class Deliveries:
             self._set_timer()
 
     def _place(self, tasks: Runs) -> None:
-        """Let those of the tasks that nobody has be given out, now or when their turn comes."""
+        """Move these tasks to the free, delayed or blocked-by-key state, skipping any that are leased or
+        finished.
+        """
         if not tasks:
             return
         queue, table = self._queue, self._table
@@ -313,13 +338,15 @@ class Deliveries:
         if self.priorities is not None:
             self.priorities.offer(found)
 
-    # -- give ------------------------------------------------------------------------------------------------
+    # -- delivering ------------------------------------------------------------------------------------------
 
     def give_new(self, worker: str, frame: Buffer, first: int, end: int, limit_ms: int) -> bool:
-        """Give a worker all records of a batch that was just committed. ``limit_ms`` is as for :meth:`give`.
+        """Lease all records of a newly committed batch to a worker, without a scan. For ``limit_ms``, see
+        :meth:`give`.
 
         Returns:
-            False if this takes a closer look: there are older tasks, or they may have to wait, or are none.
+            False if this fast path does not apply, for example because older tasks are waiting, the records
+            may be delayed, or they are not tasks.
         """
         machine = self._replica.machine
         queue = machine.queues.by_group.get(self.group)
@@ -352,18 +379,19 @@ class Deliveries:
         *,
         key_rate: float = 0.0,
     ) -> Given | None:
-        """Give tasks to a worker: the first that nobody has. None: there are none.
+        """Lease the next free tasks to a worker and read their records. Return None if there are none.
 
         Args:
-            worker: its id.
-            room: the most tasks that it gets.
-            bytes_max: soft limit for the records.
-            limit_ms: for how long it may have them; 0: there is no limit.
-            terms: None: those of our own workers, who decide themselves what becomes of failed tasks.
-            key_rate: so many tasks of a key are given out in a second; 0: there is no limit.
+            worker: the worker's id.
+            room: the maximum number of tasks to deliver.
+            bytes_max: a soft limit on the size of the records.
+            limit_ms: how long the worker may hold the tasks, or 0 for no limit.
+            terms: the delivery rules, or None for raftlog's own workers, which handle failed tasks
+                themselves.
+            key_rate: the maximum number of tasks per key and second, or 0 for no limit.
 
         Raises:
-            NotLeader: the leadership has ended meanwhile.
+            NotLeader: leadership ended during the call.
             StorageFailed, DamagedData: the records cannot be read now.
         """
         if not await self.look(room) and (self.priorities is not None or not self._free):
@@ -371,7 +399,7 @@ class Deliveries:
             return None
         if self._is_closed:
             return None
-        self.flush()  # the attempts of tasks that were just given back count
+        self.flush()  # so that the attempt counts include tasks that were just returned
         attempts_max = 0 if terms is None else terms.attempts_max
         write_dead_letters = None if terms is None else terms.write_dead_letters
         if write_dead_letters is not None:
@@ -389,7 +417,7 @@ class Deliveries:
         covered, removed, is_read = Runs(), Runs(), False
         try:
             frames = await self._read_tasks(picked, covered, removed, bytes_max, terms)
-            queue = self._queue  # raises if another broker leads by now
+            queue = self._queue  # raises if leadership was lost during the read
             is_read = True
             if terms is not None and terms.fills and frames and self.leases.get(worker) is own:
                 rest = self._pick_rest(picked, frames[-1], attempts_max)
@@ -400,7 +428,7 @@ class Deliveries:
                 self._let_go(worker, removed)
                 self.take_back(worker, picked.without(covered) if is_read else picked)
         if self.leases.get(worker) is not own:
-            return None  # it has gone meanwhile, and others may have these tasks
+            return None  # the worker left during the read, and others may hold these tasks by now
         given = covered.common(own)
         failed = [(offset, queue.attempts(offset)) for offset in given.among(queue.returned)]
         self._limit(given, limit_ms)
@@ -408,7 +436,7 @@ class Deliveries:
 
     @property
     def priority(self) -> int:
-        """That of the next task."""
+        """The priority of the next task to be delivered."""
         return 0 if self.priorities is None else self.priorities.first(self._free, 1)[0]
 
     def _hand_over_spent(self, attempts_max: int, write_dead_letters: Callable[[Runs], None]) -> None:
@@ -421,7 +449,9 @@ class Deliveries:
             write_dead_letters(spent)
 
     def _pick(self, room: int, attempts_max: int) -> Runs:
-        """The first free tasks; of those that may have killed a worker, only one."""
+        """Select up to ``room`` of the first free tasks. A task that may have crashed a worker is only
+        selected alone.
+        """
         queue, picked = self._queue, Runs()
         end, free = OFFSET_MAX, self._free
         if _is_full(queue):
@@ -441,7 +471,7 @@ class Deliveries:
         return picked
 
     def _keep_key_rate(self, keys: KeyOrder, picked: Runs, key_rate: float) -> Runs:
-        """Those of the tasks whose keys may begin another one. The others pause."""
+        """Return the picked tasks that their key's rate limit allows to start now, and delay the others."""
         now_ms = self._replica.host.now_ms()
         times = keys.begin(picked, now_ms, 1000 / key_rate if key_rate else 0.0)
         for offset, due_ms in times.items():
@@ -454,8 +484,11 @@ class Deliveries:
         return picked.without(waiting)
 
     def _find_suspect(self, start: int, end: int, attempts_max: int) -> int | None:
-        """The first of these tasks that is given out alone. If the broker counts the attempts, that is one
-        with a single attempt left: its worker's other tasks must not be lost with it."""
+        """Return the first offset in this range that must be delivered alone, or None.
+
+        If the broker counts attempts, this is a task with only one attempt left, which must not share its
+        fate with the worker's other tasks.
+        """
         if not attempts_max:
             return next((first for first, _ in self._suspects.within(start, end)), None)
         queue = self._queue
@@ -463,7 +496,7 @@ class Deliveries:
         return next((each for each in failed if queue.attempts(each) >= attempts_max - 1), None)
 
     def _pick_rest(self, picked: Runs, last: Buffer, attempts_max: int) -> Runs:
-        """The free tasks behind these that are in the last batch, too."""
+        """Return the free tasks that follow the picked ones within the last batch that was read."""
         start = max(picked.end, batch_base_offset(last, 0))
         end = min(batch_fields(last, 0)[0], start + FILL_MAX)
         if start >= end or self.keys is not None:
@@ -474,7 +507,7 @@ class Deliveries:
         return Runs(self._free.within(start, end if suspect is None else suspect))
 
     async def measure(self) -> int:
-        """How many bytes there are from the first free task on, as far as one read reaches."""
+        """Return the size in bytes of the batches that one read returns, starting at the first free task."""
         await self.look(1)
         first = next(iter(self._free), None)
         if first is None or self._is_closed:
@@ -485,8 +518,11 @@ class Deliveries:
     async def _read_tasks(
         self, picked: Runs, covered: Runs, removed: Runs, bytes_max: int, terms: Terms | None
     ) -> list[Buffer]:
-        """Read the batches that have these tasks. Add to ``covered`` which ones were read, and to ``removed``
-        those of them that compaction has removed."""
+        """Read the batches that contain the picked tasks.
+
+        Add the offsets that the reads covered to ``covered``, and those that compaction has deleted also to
+        ``removed``.
+        """
         frames: list[Buffer] = []
         size = 0
         while size < bytes_max or not frames:
@@ -518,7 +554,9 @@ class Deliveries:
         return frames
 
     def take_back(self, worker: str, tasks: Runs) -> None:
-        """A worker does not have these tasks any more, or did not get them."""
+        """End a worker's lease on tasks that it has released or never received, and make them available
+        again.
+        """
         tasks = self._table.end_lease(worker, tasks)
         if tasks:
             self._forget_work(tasks)
@@ -531,8 +569,11 @@ class Deliveries:
             del self._progress[offset]
 
     def _let_go(self, worker: str, removed: Runs) -> None:
-        """Compaction has removed these tasks since they were looked at. They are finished with those beside
-        them, and hold up no others of their keys."""
+        """End the lease on tasks that compaction has deleted since they were scanned.
+
+        Their offsets are finished together with neighbouring tasks, and no longer block other tasks with the
+        same key.
+        """
         removed = self._table.outside(self._table.end_lease(worker, removed), Place.ENDING, Place.STAGED)
         if removed:
             self._table.move(removed, Place.NO_TASK)
@@ -542,14 +583,16 @@ class Deliveries:
     # -- workers ---------------------------------------------------------------------------------------------
 
     def claim(self, worker: str, held: Sequence[tuple[int, PackedRuns]], limit_ms: int) -> Runs:
-        """A worker says what it has. That counts if it is the next attempt of the task, so a worker that was
-        replaced cannot take it back. The time limit begins anew.
+        """Restore the leases on the tasks that a worker says it holds, and restart their time limit.
+
+        A claim is only accepted for the task's current attempt, so a worker that was replaced cannot take the
+        task back.
 
         Returns:
-            What it has lost.
+            The claimed tasks that the worker has lost.
 
         Raises:
-            ValueError: these are no sets of offsets.
+            ValueError: ``held`` contains an invalid set of offsets.
         """
         queue, end = self._queue, self._replica.machine.next_offset
         ranges: dict[int, list[tuple[int, int]]] = {}
@@ -573,12 +616,14 @@ class Deliveries:
         return lost
 
     def note_progress(self, worker: str, offset: int, fraction: float, note: str) -> None:
-        """A worker says how far it has come."""
+        """Record the progress that a worker reports for one of its tasks."""
         if offset in self._table.of(worker) and (offset in self._progress or len(self._progress) < FILL_MAX):
             self._progress[offset] = fraction, note
 
     def end_leases(self, worker: str, *, has_begun: bool) -> None:
-        """A worker is gone. If it may have begun its tasks, that was an attempt."""
+        """End all leases of a worker that has left. If it may have started its tasks, count a failed attempt
+        for them.
+        """
         attempts_max = self._attempts_max.pop(worker, 0)
         self.flush()
         tasks = self._table.of(worker).copy()
@@ -587,7 +632,7 @@ class Deliveries:
         self.take_back(worker, tasks)
 
     def _count_attempts(self, worker: str, tasks: Runs, reason: str, attempts_max: int) -> None:
-        """Log that these tasks were not finished by whoever had them. Nobody waits for that."""
+        """Append a command that counts a failed attempt for these tasks, without waiting for it to commit."""
         queue = self._queue
         failed = tasks.without(queue.done).without(queue.staged)
         failed = Runs(failed.within(queue.start, OFFSET_MAX))
@@ -608,7 +653,7 @@ class Deliveries:
                 )
 
     def _spent(self, failed: Runs, attempts_max: int) -> Runs:
-        """Those of the tasks that have failed for the last time."""
+        """Return the failed tasks for which this was the last allowed attempt."""
         if not attempts_max:
             return Runs()
         queue = self._queue
@@ -618,17 +663,19 @@ class Deliveries:
         if error is None and tasks:
             self._finished(tasks)
 
-    # -- settle ----------------------------------------------------------------------------------------------
+    # -- settling --------------------------------------------------------------------------------------------
 
     def acknowledge(
         self, worker: str, done: Runs, released: Runs, renewed: Runs, limit_ms: int, answered: Done
     ) -> None:
-        """Finish tasks, take them back or let the worker have them for longer: all of them or none. A task
-        that is taken back has had an attempt. What is below the queue's start is finished, and ignored.
+        """Finish, release and renew a worker's tasks, all or nothing.
+
+        Releasing a task counts as a failed attempt. Offsets below the queue's start are already finished, and
+        are ignored.
 
         Raises:
-            NotLeader: another broker leads.
-            TaskLost: the worker does not have all of them.
+            NotLeader: another broker is the leader.
+            TaskLost: the worker does not hold all of the tasks.
         """
         queue, named = self._queue, done.copy()
         named.update(released)
@@ -643,7 +690,9 @@ class Deliveries:
         self.settle(worker, spent, returned, answered)
 
     def check_held(self, worker: str, named: Runs) -> None:
-        """Raise TaskLost unless the worker has all of these tasks that the queue's start has not passed."""
+        """Raise TaskLost unless the worker holds all of these tasks. Offsets below the queue's start are
+        ignored.
+        """
         queue = self._queue
         own = self._table.of(worker).common(self._table[Place.HELD]).without(queue.done)
         lost = Runs(named.within(queue.start, OFFSET_MAX)).without(own)
@@ -656,12 +705,12 @@ class Deliveries:
 
     @property
     def counted(self) -> int:
-        """How many tasks those workers have whose attempts are counted here."""
+        """The number of tasks held by workers that leave attempt counting to the broker."""
         return sum(self.leases[each].size for each in self._attempts_max if each in self.leases)
 
     @property
     def given_end(self) -> int:
-        """No task from this offset on was given to anybody yet, as far as this leader knows."""
+        """The offset from which no task has been delivered yet, as far as this leader knows."""
         queue = self._queue
         return max(queue.start, queue.done.end, self._table.leased.end, max(queue.returned, default=-1) + 1)
 
@@ -673,18 +722,19 @@ class Deliveries:
         answered: Done,
         results: Iterable[Result] = (),
     ) -> None:
-        """Finish tasks, or take them back; ``answered`` gets the packed set of those that are refused,
-        because they are not the worker's any more. What many workers say in one turn of the loop is one
-        command.
+        """Finish a worker's tasks or return them to the queue.
+
+        ``answered`` is called with the packed set of tasks that were rejected because the worker no longer
+        holds them. All outcomes that arrive in one event loop iteration are combined into one command.
 
         Args:
-            worker: who had them, or NO_WORKER.
-            done: finished tasks.
-            returned: (offset, how often it has failed, milliseconds until it may be given out).
-            results: of finished tasks. Only the first end of a task counts.
+            worker: the worker that held the tasks, or NO_WORKER.
+            done: the finished tasks.
+            returned: (offset, failed attempts, milliseconds until redelivery) for each returned task.
+            results: the results of finished tasks. A result is ignored if its task was already finished.
 
         Raises:
-            NotLeader: another broker leads.
+            NotLeader: another broker is the leader.
         """
         if self._next.result_bytes > _RESULT_BYTES_MAX:
             self.flush()
@@ -696,9 +746,11 @@ class Deliveries:
         end = self._replica.machine.next_offset
         accepted = Runs(done.without(refused).within(queue.start, end)).without(queue.done)
         counted = self._take_returned(worker, returned, accepted, refused)
-        self.take_back(worker, refused)  # it drops them, and their transaction may abort
+        # The worker drops these tasks, and the transaction that staged them may still abort.
+        self.take_back(worker, refused)
         if not accepted and not counted:
-            if done:  # what is finished already has to be committed
+            # The tasks are already finished in the staged state, but that must commit before the response.
+            if done:
                 self._replica.reply_when_confirmed(refused.packed(), None, answered)
             else:
                 answered(refused.packed(), None)
@@ -713,7 +765,9 @@ class Deliveries:
     def _take_returned(
         self, worker: str, returned: Iterable[tuple[int, int, int]], done: Runs, refused: Runs
     ) -> dict[int, tuple[int, int]]:
-        """Take back tasks, and return those whose attempts have to be logged, with the pause."""
+        """Return tasks to the queue. The result maps each offset whose attempt must be logged to (attempts,
+        delay).
+        """
         queue, counted, back = self._queue, dict[int, tuple[int, int]](), Runs()
         own, end = self._table.of(worker), self._replica.machine.next_offset
         for offset, failed, delay_ms in returned:
@@ -736,7 +790,7 @@ class Deliveries:
         return counted
 
     def flush(self) -> None:
-        """Propose what was collected."""
+        """Propose the collected task outcomes as one command."""
         settlement = self._next
         if not settlement.answers or self._is_closed:
             return
@@ -757,12 +811,12 @@ class Deliveries:
             self._table.move(extended.without(settlement.done), Place.DONE)
 
     def _with_others(self, done: Runs) -> Runs:
-        """Add the offsets beside these tasks that are none."""
+        """Extend these ranges over adjacent offsets that are not tasks, such as transaction markers."""
         others = self._table[Place.NO_TASK]
         return Runs((others.start_of(start), others.end_of(end)) for start, end in done) if others else done
 
     def _resume(self, tasks: Runs) -> None:
-        """These tasks were not finished after all."""
+        """Restore tasks whose completion failed or was aborted, to their worker or else to the queue."""
         held = tasks.common(self._table.leased)
         self._table.move(held, Place.HELD)
         self._table.move(tasks.without(held), Place.UNSEEN)
@@ -779,7 +833,9 @@ class Deliveries:
         settlement.answer(error)
 
     def _finished(self, done: Runs) -> None:
-        """The end of these tasks is committed. Whoever still has one is told."""
+        """Clean up after the completion of these tasks has committed, and notify any worker that still holds
+        one.
+        """
         for worker, lost in self._table.end_leases(done).items():
             self._news.lost(worker, self.partition, lost)
         self._table.move(done, Place.DONE)
@@ -787,7 +843,7 @@ class Deliveries:
         self._forget(done)
 
     def _forget(self, tasks: Runs) -> None:
-        """Nobody will get these tasks any more."""
+        """Discard the timers, priorities and per-key state of tasks that will never be delivered again."""
         self._suspects.subtract(tasks)
         self._forget_work(tasks)
         self._due.remove(tasks)
@@ -801,11 +857,12 @@ class Deliveries:
     def stage(
         self, worker: str, producer: Identity, before: CommittedBefore | None, tasks: Runs, answered: Done
     ) -> None:
-        """Let a transaction finish tasks, all or none.
+        """Add these tasks to a transaction, which finishes them when it commits. Either all are added or
+        none.
 
         Raises:
-            NotLeader, Busy: nothing happened.
-            TaskLost: one of them is another worker's.
+            NotLeader, Busy: nothing was changed.
+            TaskLost: another worker holds one of the tasks.
         """
         self.flush()
         if worker != NO_WORKER:
@@ -833,7 +890,9 @@ class Deliveries:
         answered((), error)
 
     def entries_applied(self) -> None:
-        """Entries were applied: transactions may have ended, and records may have been deleted."""
+        """Update the task states after log entries were applied, since transactions may have ended or records
+        been deleted.
+        """
         queue = self._replica.machine.queues.by_group.get(self.group)
         if queue is None:
             return
@@ -858,7 +917,9 @@ class Deliveries:
             self._resume(aborted)
 
     def finish_gone(self) -> None:
-        """Finish the offsets beside finished tasks that are none, so that retention may follow."""
+        """Finish offsets that are not tasks and are adjacent to finished tasks, so that retention can advance
+        past them.
+        """
         queue = self._queue
         found = Runs(
             (start, end)
@@ -869,10 +930,10 @@ class Deliveries:
             self._replica.queue_command(SettleTasks(self.group, found.packed()), ignore_result)
             self._table.move(found, Place.DONE)
 
-    # -- time ------------------------------------------------------------------------------------------------
+    # -- timers ----------------------------------------------------------------------------------------------
 
     def _limit(self, tasks: Runs, limit_ms: int) -> None:
-        """Let a worker have these tasks for no longer than this; 0: there is no limit."""
+        """Set the time limit for the leases on these tasks. A ``limit_ms`` of 0 means no limit."""
         if not limit_ms or not tasks:
             return
         self._limits.set(tasks, self._replica.host.now_ms() + limit_ms)
@@ -886,7 +947,7 @@ class Deliveries:
             self._pauses.remove(task)
 
     def _set_timer(self) -> None:
-        """Look again when the next time comes."""
+        """Set the timer for the earliest due time, retry time, lease expiry or end of the claim period."""
         host = self._replica.host
         times = [self._pauses.next_ms, self._limits.next_ms, self._claims_end if self._claims_below else None]
         if self._due.next_ms is not None:
@@ -912,14 +973,14 @@ class Deliveries:
                 late = tasks.common(overdue)
                 if late:
                     self._take_away(worker, late)
-        except RaftlogError as error:  # the leadership ends
+        except RaftlogError as error:  # leadership is ending
             logger.debug("%s: %s", self._replica.name, error)
             return
         self._set_timer()
         self._news.wake()
 
     def _take_away(self, worker: str, tasks: Runs) -> None:
-        """A worker had these tasks for too long."""
+        """Revoke leases that exceeded their time limit, and count a failed attempt for those tasks."""
         self.flush()
         queue = self._queue
         tasks = tasks.without(queue.done).without(queue.staged)
@@ -930,14 +991,15 @@ class Deliveries:
     # -- describe --------------------------------------------------------------------------------------------
 
     async def look_at_end(self) -> None:
-        """If nobody has looked at the last offsets, find out whether they are tasks, so that these can be
-        counted. A queue with many tasks need not be counted exactly."""
+        """Scan the remaining offsets, so that the task count excludes those that are not tasks. Skip this for
+        a long backlog, where an estimate is good enough.
+        """
         if self.available - self._free.size <= _COUNTED_MAX:
             await self.look(self._free.size + _COUNTED_MAX + 1)
 
     @property
     def counts(self) -> tuple[int, int, int]:
-        """(waiting, running, delayed) tasks."""
+        """The numbers of (waiting, running, delayed) tasks."""
         table, end = self._table, self._replica.machine.last_stable_offset
         unread = self._finder.count(0, end) - table.leased.common(self._finder.unread).size
         waiting = self._free.size + table[Place.BEHIND].size + offsets_between(0, max(unread, 0))
@@ -945,11 +1007,13 @@ class Deliveries:
 
     @property
     def is_full(self) -> bool:
-        """Whether only the oldest tasks are given out."""
+        """Whether the queue has reached a limit on its bookkeeping, so that only the oldest tasks are
+        delivered.
+        """
         return _is_full(self._queue) or self._has_too_many_times
 
     def describe(self, offset: int) -> TaskRow:
-        """What is known of one task."""
+        """Return the state of the task at this offset."""
         queue, host = self._replica.machine.queues.queue(self.group), self._replica.host
         failed = queue.attempts(offset)
         if queue.is_done(offset):
@@ -964,18 +1028,20 @@ class Deliveries:
 
 
 class _Settlement:
-    """What workers have said within one turn of the loop."""
+    """The task outcomes that workers reported within one event loop iteration, to be proposed as one
+    command.
+    """
 
     __slots__ = ("answers", "done", "result_bytes", "results", "returned")
 
     def __init__(self) -> None:
         self.done = Runs()
         self.returned: dict[int, tuple[int, int]] = {}
-        """Offset -> (attempts, pause)."""
+        """Maps each returned task's offset to (failed attempts, redelivery delay in milliseconds)."""
         self.results: dict[int, bytes] = {}
         self.result_bytes = 0
         self.answers: list[tuple[str, Runs, PackedRuns, Done]] = []
-        """(worker, what it has finished, what was refused, who waits)."""
+        """One entry per request: (worker, accepted tasks, rejected tasks, response callback)."""
 
     def add(self, done: Runs, returned: dict[int, tuple[int, int]], results: Iterable[Result]) -> None:
         for offset, value in results:

@@ -1,9 +1,10 @@
-"""Which tasks of a queue have to wait for others of the same key.
+"""Tracks which tasks of a queue must wait for other tasks with the same key.
 
-The tasks of a key stand in a line. Only the first one may be given out. If they have an order, it stays the
-first until its end is committed. If they only have a rate, it stays until it is given out; then each priority
-has its own line, and a task that is delayed, or has failed, joins it only if it finds that it has to wait. A
-task in a line takes eight bytes, so one key may have millions. Tasks without a key wait for nobody.
+The tasks of each key form a per-key queue, of which only the first may be delivered. With key ordering, a
+task stays first until its completion is committed. With only a per-key rate limit, it stays first until it is
+delivered. In that mode each priority has its own per-key queue, and a delayed or failed task joins one only
+if the rate limit makes it wait. A queued task takes eight bytes, so one key can have millions. Tasks without
+a key never wait.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from typing import Final, TypeAlias
 from raftlog.record.runs import Runs
 
 LineName: TypeAlias = tuple[bytes, int]
-"""A key and a priority."""
+"""Identifies a per-key queue by key and priority."""
 _BEGUN_MIN: Final = 1_000
-"""Of so many keys it is remembered when their last task began, even if that is long ago."""
+"""The last delivery times of at least this many keys are kept before the outdated ones are pruned."""
 
 
 class _Line:
-    """The tasks of one key behind the first one."""
+    """A per-key queue: the offset of one key's first task, and the offsets of those waiting behind it."""
 
     __slots__ = ("at", "first", "offsets")
 
@@ -30,10 +31,10 @@ class _Line:
         self.first = first
         self.offsets = array("q")
         self.at = 0
-        """How many of them have left."""
+        """The number of entries at the start of ``offsets`` that have already been popped."""
 
     def pop(self) -> int | None:
-        """Remove the next one, and return it."""
+        """Remove and return the next waiting offset, or None if there is none."""
         if self.at == len(self.offsets):
             return None
         offset = self.offsets[self.at]
@@ -45,13 +46,13 @@ class _Line:
 
 
 class KeyOrder:
-    """The lines of one queue in one partition.
+    """The per-key queues of one task queue in one partition.
 
     Args:
-        is_ordered: a task waits for the end of the one before it.
+        is_ordered: whether a task must wait until the previous task with its key has finished.
 
     Attributes:
-        behind: the tasks that wait for another one.
+        behind: the tasks that are waiting for another task with the same key.
     """
 
     __slots__ = ("_begun", "_begun_max", "_lines", "_names", "behind", "is_ordered")
@@ -61,18 +62,18 @@ class KeyOrder:
         self.behind: Final = Runs()
         self._lines: dict[LineName, _Line] = {}
         self._names: dict[int, LineName] = {}
-        """Of the tasks that are not behind another one, and not finished."""
+        """The (key, priority) of each unfinished task that is not waiting behind another."""
         self._begun: dict[bytes, float] = {}
         """When a task of each key was last given out."""
         self._begun_max = _BEGUN_MIN
 
     def add(self, tasks: Iterable[tuple[int, bytes]], priorities: Mapping[int, int], aside: Runs) -> None:
-        """Tasks that are not finished join their lines, in this order.
+        """Add unfinished tasks to their per-key queues, in the given order.
 
         Args:
-            tasks: offset and key.
-            priorities: of those that have one.
-            aside: tasks that could not be given out now anyway.
+            tasks: pairs of offset and key.
+            priorities: the priority by offset, for tasks that have one.
+            aside: tasks that cannot be delivered now for other reasons.
         """
         behind = []
         for offset, key in tasks:
@@ -84,7 +85,7 @@ class KeyOrder:
         self.behind.update(Runs.of(behind))
 
     def _join(self, name: LineName, offset: int) -> bool:
-        """Let a task join a line. Returns whether it is behind another one."""
+        """Add a task to a per-key queue, and return whether it has to wait behind another task."""
         line = self._lines.get(name)
         if line is None:
             self._lines[name], self._names[offset] = _Line(offset), name
@@ -95,17 +96,17 @@ class KeyOrder:
         return False
 
     def finish(self, tasks: Runs) -> Runs:
-        """These tasks are finished. Returns those that are the first of their lines now."""
+        """Remove these finished tasks, and return the tasks that have now become first for their keys."""
         self.behind.subtract(tasks)
         following = [self._leave(self._names.pop(offset), offset) for offset in tasks.among(self._names)]
         return Runs.of(sorted(each for each in following if each is not None))
 
     def begin(self, tasks: Runs, now_ms: int, interval_ms: float) -> dict[int, int]:
-        """These tasks are to be given out, one of a key in each interval.
+        """Apply the rate limit, of one task per key and interval, to tasks that are about to be delivered.
 
         Returns:
-            Offset -> from when on it may begin: for those of them that have to wait, and for the tasks that
-            are the first of their lines now.
+            The earliest start time by offset, both for the given tasks that must wait and for tasks that have
+            now become first for their keys.
         """
         times: dict[int, int] = {}
         for offset in tasks.among(self._names):
@@ -126,12 +127,14 @@ class KeyOrder:
         return times
 
     def _leave(self, name: LineName, offset: int) -> int | None:
-        """If a task is the first of its line, the next one takes its place. Returns that."""
+        """If this task is first in its per-key queue, remove it and return the task that takes its place, if
+        any.
+        """
         line = self._lines.get(name)
         if line is None or line.first != offset:
             return None
         while (following := line.pop()) is not None:
-            if following in self.behind:  # else it was cancelled
+            if following in self.behind:  # otherwise it was cancelled
                 self.behind.remove(following, following + 1)
                 line.first, self._names[following] = following, name
                 return following

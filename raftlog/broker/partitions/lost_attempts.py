@@ -1,9 +1,10 @@
-"""How many attempts of lost workers a broker counts.
+"""Limits how many of a lost worker's tasks count as failed attempts.
 
-Each task that a lost worker had is an entry in a command, and stays in the replicated state. A worker may
-have millions, or say so with two numbers, and one user may have any number of workers. So of each loss the
-oldest tasks are counted, and the others go back as if nobody had had them. A task that kills its workers is
-still found: counted ones are given out alone and end, so it is among the oldest sooner or later.
+Each counted task adds an entry to a command and stays in the replicated state. A worker can hold millions of
+tasks, or claim them with just two numbers, and one user can have any number of workers. Only the oldest tasks
+of each lost worker are therefore counted, and the rest are released without an attempt. A task that crashes
+its workers is still found eventually: counted tasks are redelivered alone until they end, so sooner or later
+it is among the oldest.
 """
 
 from __future__ import annotations
@@ -12,13 +13,13 @@ from collections.abc import Callable
 from typing import Final
 
 LOSS_TASKS_MIN: Final = 100
-"""So many are counted of each loss in a partition."""
+"""Up to this many of a lost worker's tasks per partition always count as failed attempts."""
 LOSS_TASKS_MAX: Final = 10_000
-"""So many more are counted of one user in a second."""
+"""Each user's budget, per second, of failed attempts that are counted beyond ``LOSS_TASKS_MIN``."""
 
 
 class LostAttempts:
-    """What is left of that for each user.
+    """Tracks each user's remaining budget for counting lost workers' tasks as failed attempts.
 
     Args:
         now_ms: a monotonic clock.
@@ -30,7 +31,9 @@ class LostAttempts:
         self._used: dict[str, int] = {}
 
     def grant(self, principal: str, tasks: int) -> int:
-        """How many are counted of so many tasks that a worker of this user has lost."""
+        """Return how many of the ``tasks`` tasks that this user's worker has lost count as failed
+        attempts.
+        """
         if tasks <= LOSS_TASKS_MIN:
             return tasks
         now_ms = self._now_ms()

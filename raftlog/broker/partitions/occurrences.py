@@ -1,7 +1,8 @@
-"""When a schedule is due. All times are milliseconds since the epoch; nothing here reads a clock.
+"""Computes when a schedule is due. All times are milliseconds since the epoch, and nothing here reads a
+clock.
 
-Cron lines are those of Debian's cron, also on days when clocks change: a line with a fixed hour and minute is
-due once on such a day, and other lines follow the clock on the wall. ``cronsim`` evaluates them.
+Cron expressions behave as in Debian's cron, including on daylight saving transitions: an expression with a
+fixed hour and minute fires once on such a day, and others follow the wall clock. ``cronsim`` evaluates them.
 """
 
 from __future__ import annotations
@@ -19,17 +20,23 @@ from raftlog.errors import ConfigError
 from raftlog.record.schedule import Schedule
 
 LATE_MS: Final = 60_000
-"""An occurrence that cannot be put within this time is missed. A change of leader takes far less."""
+"""An occurrence counts as missed if its task is not added within this time. A leader change takes far
+less.
+"""
 MISSED_MAX: Final = 1_000
 EVERY_MS_MIN: Final = 1_000
 EVERY_MS_MAX: Final = 366 * 86_400_000
 _CRON_CHARS_MAX: Final = 500
 _ZONE: Final = re.compile(r"[A-Z][\w+-]{0,30}(/[\w+-]{1,30}){0,2}", re.ASCII)
-"""With a capital, which leaves out what differs between machines, such as ``localtime``."""
+"""Matches time zone names. Requiring an initial capital excludes machine-specific ones such as
+``localtime``.
+"""
 
 
 def check_timing(schedule: Schedule, now_ms: int) -> None:
-    """Raise ConfigError unless the schedule says when it is due, and ever will be."""
+    """Raise ConfigError unless the schedule has a valid interval or cron expression that will fire at some
+    point.
+    """
     cron = schedule.cron
     if bool(cron) == bool(schedule.every_ms):
         raise ConfigError("a schedule has either a cron line or an interval")
@@ -53,25 +60,29 @@ def check_timing(schedule: Schedule, now_ms: int) -> None:
 
 
 def next_after(schedule: Schedule, after_ms: int) -> int | None:
-    """The first occurrence after this time; None: there is none.
+    """Return the schedule's first occurrence after this time, or None if there is none.
 
     Raises:
-        ConfigError: the cron line is none, or this machine does not know its time zone.
+        ConfigError: the cron expression is invalid, or this machine does not know its time zone.
     """
     return next(_after(schedule, after_ms), None)
 
 
 def due(schedule: Schedule, after_ms: int, now_ms: int) -> list[int]:
-    """The occurrences after ``after_ms`` whose tasks are to be put now, the oldest first. These are all up to
-    now, unless one was missed. Then they are the newest ``missed_max``, and the very newest in any case if
-    that itself is not missed. Raises as :func:`next_after`."""
+    """Return the occurrences after ``after_ms`` whose tasks should be added now, oldest first.
+
+    Normally these are all occurrences up to ``now_ms``. If any was missed, return only the newest
+    ``missed_max``, but always include the very newest if it is still on time. Raises the same errors as
+    :func:`next_after`.
+    """
     first = next_after(schedule, after_ms)
     if first is None or first > now_ms:
         return []
     if now_ms - first <= LATE_MS:
         return _between(schedule, after_ms, now_ms)
     wanted = max(schedule.missed_max, 1)
-    # Years may be missed, so go back from now. Only going forwards is exact where clocks change.
+    # Years may have been missed, so search backwards from now for a starting point. Then iterate forwards,
+    # because only that is exact across daylight saving transitions.
     back = takewhile(lambda each: each > after_ms, _before(schedule, now_ms))
     oldest = next(islice(back, wanted, None), after_ms)
     newest = _between(schedule, oldest, now_ms)[-wanted:]
@@ -87,7 +98,8 @@ def _after(schedule: Schedule, after_ms: int) -> Iterator[int]:
         yield from count(after_ms - after_ms % schedule.every_ms + schedule.every_ms, schedule.every_ms)
         return
     for each in _cron_times(schedule, after_ms, reverse=False):
-        if each > after_ms:  # in an hour that is repeated, cronsim may name a time of its first round
+        # In an hour that daylight saving repeats, cronsim may return a time from its first pass.
+        if each > after_ms:
             after_ms = each
             yield each
 
@@ -113,6 +125,7 @@ def _zone(name: str) -> tzinfo:
     try:
         if _ZONE.fullmatch(name):
             return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):  # also folders, and other files among the zones
+    # the name may also be a directory, or a file that is not a time zone
+    except (ZoneInfoNotFoundError, ValueError, OSError):
         pass
     raise ConfigError(f"the broker knows no time zone {name[:100]!r}", hint="name one as in 'Europe/Berlin'")

@@ -1,5 +1,8 @@
-"""Tasks with an id of their caller's. Each is the only batch of a producer (``record/task_records.py``), and
-known for as long as that one is: for a day, and until it is finished."""
+"""Broker support for tasks with caller-supplied ids.
+
+Each such task is the only batch of its own producer (``record/task_records.py``). Its id is remembered for as
+long as that producer's state: for at least a day, and until the task is finished.
+"""
 
 from __future__ import annotations
 
@@ -11,36 +14,43 @@ from raftlog.state.partition import PartitionState
 from raftlog.state.producers import BatchTrace, ProducerState
 
 _RESERVE: Final = 200
-"""So many ids may be on their way when a partition says that it has room for one."""
+"""Headroom for tasks with caller-supplied ids that are still in flight when a partition reports room for one
+more.
+"""
 _AHEAD: Final = 10_000
-"""A leader looks at so many of the producers that are pushed out next: more than come between two looks."""
+"""The leader checks this many of the producers that are next to be evicted, which is more than can arrive
+between two checks.
+"""
 
 
 def find_task(state: PartitionState, producer_id: int) -> BatchTrace | None:
-    """The batch of the task whose id gives this producer id."""
+    """Return the batch of the task whose id hashes to this producer id, or None if there is none."""
     known = state.producers.get(producer_id)
     return None if known is None else _task_of(known)
 
 
 def has_room(state: PartitionState) -> bool:
-    """Whether the producers that the next ones would push out are no tasks that wait."""
+    """Return whether new producers can be added without evicting the id of an unfinished task."""
     pushed_out = len(state.producers) + _RESERVE - state.PRODUCERS_MAX
     return not any(_waits(state, each) for each in islice(state.producers.values(), max(pushed_out, 0)))
 
 
 class KeptIds:
-    """Finds the ids of tasks that wait, before the partition would forget them."""
+    """Finds the caller-supplied ids of unfinished tasks before the partition evicts or expires them."""
 
     __slots__ = ("_left", "_newest")
 
     def __init__(self) -> None:
         self._newest = -1
         self._left = 0
-        """How many more may be kept until another producer comes. If all wait, keeping them makes no room."""
+        """How many more producers may be refreshed before a new one arrives. This prevents endless refreshing
+        when every producer belongs to an unfinished task.
+        """
 
     def in_danger(self, state: PartitionState, before_ms: int | None) -> tuple[int, ...]:
-        """The producers to keep: of those that are pushed out next, and of those that were last used before
-        this leader time."""
+        """Return the producer ids of unfinished tasks that are next to be evicted, or were last used before
+        the log time ``before_ms``.
+        """
         producers = state.producers
         if next(reversed(producers)) != self._newest:
             self._left = len(producers)

@@ -1,11 +1,13 @@
-"""Whether a partition may have lost acknowledged records in a power cut, as ``flush="interval"`` allows.
+"""Detects whether a partition may have lost acknowledged records in a power failure, which
+``flush="interval"`` permits.
 
-Its next leader then begins with a gap (see ``raftlog/record/gap.py``), so that no offset is given out again.
-There are two ways to such a leader:
+If it may have, the next leader starts with an offset gap (see ``raftlog/record/gap.py``), so that no offset
+is reused. A leader can be missing acknowledged records in two ways:
 
-- It has lost records itself. With one or two voters it leads at once, and otherwise after
-  ``unclean_leader_election`` has let it vote.
-- Others have lost them, and were let vote for one that never had them. That takes a long silence.
+- The leader lost them itself. With one or two voters it can lead immediately, and otherwise only after
+  ``unclean_leader_election`` has allowed it to vote.
+- Other replicas lost them, and were allowed to vote for a replica that never had them. This only happens
+  after a long time without a leader.
 """
 
 from __future__ import annotations
@@ -17,17 +19,19 @@ from raftlog.raft.types import Entry, Role
 from raftlog.storage.replica_log import ReplicaLog
 
 UNCLEAN_AFTER: Final = 30
-"""After this many election timeouts without a leader, an election that may lose records is better than
-none."""
+"""After this many election timeouts without a leader, an unclean election, which may lose records, is
+preferred to staying unavailable.
+"""
 
 
 class PowerCutLosses:
-    """What one replica knows of that.
+    """Tracks whether one replica may have lost acknowledged records in a power failure.
 
     Attributes:
-        has_forgotten: it may lack records that it had acknowledged, and no leader has made up for it yet.
-        is_leaving_gap: as leader, it has begun a gap that is not committed. Offsets above the log's end are
-            not out of range then, but will soon be in the gap.
+        has_forgotten: the replica may be missing records that it acknowledged, and no leader has compensated
+            for that yet.
+        is_leaving_gap: this leader has proposed an offset gap that is not committed yet. Offsets beyond the
+            end of the log are then not out of range, because the gap will soon cover them.
     """
 
     __slots__ = ("_is_loose", "_node", "has_forgotten", "is_leaving_gap")
@@ -39,23 +43,28 @@ class PowerCutLosses:
         self.is_leaving_gap = False
 
     def needs_gap(self, now_ms: int, silence_ms: int, *, is_unclean: bool) -> bool:
-        """Whether this replica, which begins to lead, has to leave a gap.
+        """Return whether this replica, which is becoming leader, must skip offsets that may have been used
+        before.
 
         Args:
-            silence_ms: of a leader, after which an election may lose records.
-            is_unclean: the topic allows that.
+            silence_ms: the time without a leader after which an election may lose records.
+            is_unclean: whether the topic allows unclean leader election.
         """
         is_silent = now_ms - self._node.leader_heard_ms >= silence_ms
         return self.has_forgotten or (self._is_loose and is_unclean and is_silent)
 
     def applied(self, entry: Entry) -> None:
-        """After a loss, an entry was applied. If another replica leads, it has everything, or has left a
-        gap. So has one that cured this replica, which may lead before it has applied what it was sent."""
+        """Clear ``has_forgotten`` if this applied entry shows that a possible loss has been dealt with.
+
+        Another replica that leads either has all records or has left a gap. The same holds for a leader that
+        brought this replica up to date, even if this replica becomes leader before it has applied those
+        entries.
+        """
         node = self._node
         if node.was_cured or (node.role is not Role.LEADER and entry.term == node.term):
             self.has_forgotten = False
 
     def gap_ended(self, *, is_committed: bool) -> None:
-        """The gap is committed, or this replica does not lead any more."""
+        """Record that the offset gap was committed, or was abandoned because leadership ended."""
         self.is_leaving_gap = False
         self.has_forgotten = self.has_forgotten and not is_committed

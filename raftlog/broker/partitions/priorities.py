@@ -1,4 +1,4 @@
-"""Which tasks of a queue go first: those of the highest priority, and of these the oldest."""
+"""Orders the tasks of a queue by priority, highest first, and then by age, oldest first."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ from raftlog.record.runs import Runs
 
 
 class Priorities:
-    """The priorities of one queue in one partition."""
+    """Indexes the tasks of one queue in one partition by priority."""
 
     __slots__ = ("_offered", "_tasks")
 
     def __init__(self) -> None:
         self._tasks: dict[int, Runs] = {}
-        """Priority -> its tasks that are not finished, but for 0."""
+        """The unfinished tasks of each priority, except for the default priority 0."""
         self._offered: dict[int, Runs] = {}
-        """Priority -> its free tasks, and some that were."""
+        """The free tasks of each priority. Tasks that are no longer free are removed lazily."""
 
     def add(self, priority: int, tasks: Runs) -> None:
-        """These tasks were found."""
+        """Record the priority of newly scanned tasks."""
         self._tasks.setdefault(priority, Runs()).update(tasks)
 
     def offer(self, tasks: Runs) -> None:
-        """These tasks are free."""
+        """Record that these tasks are free to be delivered."""
         rest = tasks.copy()
         for priority, known in self._tasks.items():
             if found := tasks.common(known):
@@ -31,7 +31,7 @@ class Priorities:
             self._offered.setdefault(0, Runs()).update(rest)
 
     def finish(self, tasks: Runs) -> None:
-        """These tasks are finished."""
+        """Remove these finished tasks from the index."""
         for known in (self._tasks, self._offered):
             for priority in list(known):
                 known[priority].subtract(tasks)
@@ -39,7 +39,7 @@ class Priorities:
                     del known[priority]
 
     def first(self, free: Runs, count: int) -> tuple[int, Runs]:
-        """The highest priority that has free tasks, and the oldest of these, so many at most."""
+        """Return the highest priority that has free tasks, and up to ``count`` of its oldest free tasks."""
         for priority in sorted(self._offered, reverse=True):
             offered = self._offered[priority]
             while candidates := offered.first(count):

@@ -1,10 +1,10 @@
-"""Which transactions of Kafka clients may write to a partition.
+"""Decides which transactions of Kafka clients may write to a partition.
 
-A batch of a Kafka client does not say to which transaction it belongs. If it arrives after the end of its
-transaction, it must not open another one, which nobody would end. So before the leader accepts the first
-batch of a transaction, it asks the coordinator which one is open, and whether the partition takes part. Later
-batches of the producer wait behind it, in their order. Then the leader logs ``AdmitProducer``, unless it is
-the first transaction of its epoch, and the batches::
+A Kafka client's batch does not say which transaction it belongs to. If it arrives after its transaction has
+ended, it must not open a new one, which would never be ended. Before the leader accepts the first batch of a
+transaction, it therefore asks the coordinator which transaction is open and whether it includes the
+partition. The producer's later batches wait behind the first, in order. The leader then logs
+``AdmitProducer``, unless this is the epoch's first transaction, followed by the batches::
 
     client                       leader of the partition                     coordinator
       | Produce (7, 0), seq 5       |                                            |
@@ -13,8 +13,9 @@ the first transaction of its epoch, and the batches::
       |---------------------------->|<---------------------------- number 3 -----|
       |                             | logs AdmitProducer (7, 0) 3, seq 5, seq 6
 
-A marker that arrives meanwhile may be that of the very transaction in the answer. So it voids the answer, and
-the leader asks again. What was admitted counts until the producer's next marker or the end of the leadership.
+There is a race: a marker that arrives during the request may end the very transaction that the response
+names. Such a marker invalidates the response, and the leader asks again. An admission lasts until the
+producer's next marker or the end of the leadership.
 """
 
 from __future__ import annotations
@@ -30,23 +31,26 @@ from raftlog.state.transactions import Identity
 
 
 class _Waiting:
-    """Batches that wait for the coordinator's answer about their producer."""
+    """Batches that are waiting for the coordinator's response about their producer."""
 
     __slots__ = ("batches", "is_void")
 
     def __init__(self) -> None:
         self.batches: list[tuple[Buffer, Done, bool]] = []
         self.is_void = False
-        """Whether a marker came since the coordinator was asked."""
+        """True if a transaction marker arrived after the coordinator was asked, which invalidates its
+        response.
+        """
 
 
 class ProducerAdmissions:
-    """The producers that one leader has admitted, and those that wait.
+    """Tracks the Kafka producers whose transactions one leader has admitted, and those waiting for admission.
 
     Args:
-        replica: the leader.
-        admit: lets a producer begin or continue its transaction of that number.
-        append: appends a batch whose records were counted; ``keyed`` as for ``produce``.
+        replica: the leader replica.
+        admit: lets a producer begin or continue the transaction with the given number.
+        append: appends a batch whose record count is verified. Its last argument is ``keyed``, as for
+            ``produce``.
     """
 
     def __init__(
@@ -62,17 +66,19 @@ class ProducerAdmissions:
         self._waiting: dict[Identity, _Waiting] = {}
 
     def is_admitted(self, identity: Identity) -> bool:
-        """Whether batches of this producer may be appended now."""
+        """Return whether this producer's batches may be appended without asking the coordinator."""
         return identity in self._admitted
 
     def is_asking(self, identity: Identity) -> bool:
-        """Whether the coordinator was asked about this producer."""
+        """Return whether a request to the coordinator about this producer is in flight."""
         return identity in self._waiting
 
     def append_later(
         self, identity: Identity, batch: Buffer, done: Done, transaction: KafkaTransaction, *, keyed: bool
     ) -> None:
-        """Append the batch when the coordinator has admitted its producer. ``keyed``: as for ``produce``."""
+        """Append the batch once the coordinator has confirmed its transaction. ``keyed`` means that all
+        records are known to have keys.
+        """
         waiting = self._waiting.get(identity)
         if waiting is None:
             waiting = self._waiting[identity] = _Waiting()
@@ -95,7 +101,7 @@ class ProducerAdmissions:
         except RaftlogError as error:
             refusal = error
         if self._waiting.get(identity) is not waiting:
-            return  # it leads no more, and has said so
+            return  # leadership has ended, and stopped_serving() has already failed these batches
         del self._waiting[identity]
         for batch, done, keyed in waiting.batches:
             try:
@@ -106,14 +112,16 @@ class ProducerAdmissions:
                 done(None, error)
 
     def marker_came(self, identity: Identity) -> None:
-        """A transaction of this producer has ended, perhaps the one that is admitted or asked about."""
+        """Revoke a producer's admission, or invalidate the pending request, because one of its transactions
+        has ended.
+        """
         self._admitted.discard(identity)
         waiting = self._waiting.get(identity)
         if waiting is not None:
             waiting.is_void = True
 
     def stopped_serving(self, error: RaftlogError) -> None:
-        """The replica leads no more: whoever waits gets the error."""
+        """Fail all waiting batches with ``error``, because the replica is no longer the leader."""
         self._admitted.clear()
         all_waiting, self._waiting = self._waiting, {}
         for waiting in all_waiting.values():

@@ -1,8 +1,8 @@
-"""How many tasks of a queue begin in a second, in all of its partitions together.
+"""Limits how many tasks of a queue start per second, across all of its partitions.
 
-The leader of partition 0 keeps the time: each leader that has tasks and workers for them asks it for
-*permits*, and is told when it may use them. They get their turns in the order in which they ask, and a
-partition that has all the tasks gets the whole rate.
+The leader of partition 0 schedules the starts. Each leader that has both tasks and waiting workers asks it
+for *permits*, and is told when it may use them. Requests are served in arrival order, so a partition that has
+all the tasks gets the whole rate.
 """
 
 from __future__ import annotations
@@ -19,16 +19,17 @@ from raftlog.net.rpc_queues import TaskPermitsRequest, TaskPermitsResponse
 logger = logging.getLogger("raftlog.broker")
 
 _TURN_S: Final = 0.05
-"""A leader gets the permits of this time at once, and one at least."""
+"""Each grant covers at most this many seconds of permits, but at least one permit."""
 _VALID_MS: Final = 100
-"""Permits that are not used by then, nor within the time of one task, are lost: saved up, they would begin
-many tasks at once."""
+"""Unused permits expire after this time, or after one task's interval if that is longer. Saving them up would
+allow bursts.
+"""
 _ASK_S: Final = 2.0
 _PAUSE_S: Final = 0.2
 
 
 class RateClock:
-    """When the next task of a queue may begin."""
+    """Tracks when the rate limit allows a queue's next task to start."""
 
     __slots__ = ("_next_ms", "_rate")
 
@@ -37,7 +38,7 @@ class RateClock:
         self._rate = 0.0
 
     def grant(self, rate: float, wanted: int, now_ms: int) -> TaskPermitsResponse:
-        """Reserve the next turn."""
+        """Reserve the next permits, and return their number and how long to wait before using them."""
         if rate != self._rate:
             self._rate, self._next_ms = rate, min(self._next_ms, now_ms + 1000 / rate)
         count = max(1, min(wanted, int(rate * _TURN_S)))
@@ -47,12 +48,12 @@ class RateClock:
 
 
 class Permits:
-    """Those that one broker has for a queue.
+    """The rate limit permits that one broker holds for a queue.
 
     Args:
         host: the broker.
-        topic_id, group: of the queue.
-        arrived: called when there are new ones.
+        topic_id, group: identify the queue.
+        arrived: called when new permits become usable.
     """
 
     def __init__(self, host: PartitionHost, topic_id: bytes, group: str, arrived: Callable[[], None]) -> None:
@@ -66,10 +67,13 @@ class Permits:
         self._asking: asyncio.Task[None] | None = None
 
     def available(self, rate: float, wanted: int) -> int:
-        """How many there are. If there are none, so many are asked for."""
+        """Return the number of usable permits. If there are none, request ``wanted`` more in the
+        background.
+        """
         if self._count > 0 and self._host.now_ms() <= self._until_ms:
             return self._count
-        if self._asking is not None and rate > self._rate:  # its turn may be an hour away
+        # The pending request used a lower rate, and its permits may be an hour away.
+        if self._asking is not None and rate > self._rate:
             self._asking.cancel()
             self._asking = None
         if self._asking is None and wanted:
@@ -77,7 +81,7 @@ class Permits:
         return 0
 
     def use(self, count: int) -> None:
-        """So many tasks were given out."""
+        """Consume permits for ``count`` delivered tasks."""
         self._count -= count
 
     async def _ask(self, rate: float, wanted: int) -> None:

@@ -1,4 +1,4 @@
-"""What the parts of a partition's replica know of it: compaction, archiving, and the deliveries of queues."""
+"""The base class through which compaction, archiving and task delivery access a partition replica."""
 
 from __future__ import annotations
 
@@ -18,32 +18,36 @@ from raftlog.state.partition import Command, PartitionState, encode_command
 from raftlog.storage.volumes.replica_volumes import VolumeFrames
 
 _NAMED_MAX: Final = 5000
-"""How many volumes an answer names at most."""
+"""Maximum number of volume files listed in one response."""
 
 
 class RecordReplica(AssignedReplica[PartitionState]):
-    """A replica of a partition that holds records, without its parts. ``PartitionReplica`` adds these.
+    """A replica of a partition that holds records. The subclass ``PartitionReplica`` adds components such as
+    compaction and archiving.
 
     Attributes:
-        settings: the topic's.
+        settings: the topic's settings.
     """
 
     host: PartitionHost
     settings: TopicConfig
 
     async def read(self, offset: int, bytes_max: int) -> list[Buffer]:
-        """Read frames from the batch on that contains ``offset`` or is the next one after it. Raises as
-        :meth:`ReplicaLog.read <raftlog.storage.replica_log.ReplicaLog.read>`."""
+        """Read log frames, starting with the batch that contains ``offset`` or else the next batch after it.
+
+        Raises the same errors as :meth:`ReplicaLog.read <raftlog.storage.replica_log.ReplicaLog.read>`.
+        """
         found = await self.log.read(offset, self.node.applied, bytes_max)
         if offset < self.machine.volumes_only_offset and not isinstance(found, VolumeFrames):
-            # Volumes replaced these frames during a slow read, and the state has forgotten which of them were
-            # aborted.
+            # Volume files replaced these frames during a slow read, and the state no longer records which of
+            # them were aborted, so read again.
             found = await self.log.read(offset, self.node.applied, bytes_max)
         return found
 
     def find_volumes(self, start: int, end: int) -> tuple[Volume, ...]:
-        """The volumes in the archive with the records from ``start`` to ``end``, or the first of them. The
-        first one has ``start``."""
+        """Return the archived volume files for the offsets from ``start`` to ``end``, beginning with the one
+        that contains ``start``. The result may cover only the first part of the range.
+        """
         volumes = self.machine.volumes
         first = bisect_right(volumes, start, key=lambda volume: volume.end_offset)
         some = takewhile(
@@ -53,7 +57,7 @@ class RecordReplica(AssignedReplica[PartitionState]):
         return tuple(islice(some, _NAMED_MAX))
 
     def end_segment(self) -> None:
-        """As leader, end the newest segment, if it has records.
+        """Roll the active segment, if it has any records. Only the leader can do this.
 
         Raises:
             NotLeader, Busy.
@@ -63,11 +67,12 @@ class RecordReplica(AssignedReplica[PartitionState]):
             self.propose(staged, SEGMENT_END, b"", ignore_result)
 
     def queue_command(self, command: Command, done: Done) -> None:
-        """Log a command of a queue that the staged state accepts, also while the device is full: finished
-        tasks make room.
+        """Propose a queue command, which must be valid in the staged state (including uncommitted entries).
+
+        This works even when the disk is full, because finishing tasks frees space.
 
         Raises:
-            NotLeader, Busy, NeedsUpgrade: nothing happened.
+            NotLeader, Busy, NeedsUpgrade: nothing was proposed.
         """
         self._command(self.check_leading(), command, done)
 
@@ -79,4 +84,6 @@ class RecordReplica(AssignedReplica[PartitionState]):
 
 
 def ignore_result(result: Any, error: RaftlogError | None) -> None:
-    """For commands whose outcome nobody needs: if one is lost, it is decided anew."""
+    """Ignore the outcome of a proposal. Use this callback for commands that are simply proposed again if they
+    are lost.
+    """

@@ -1,4 +1,4 @@
-"""How a replica of a topic's partition is created."""
+"""Builds the storage settings for a new replica of a topic partition."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftlog.storage.config import ReplicaSpec
 
 
 def replica_spec(topic: Topic, index: int, replica_id: int, settings: TopicConfig) -> ReplicaSpec:
-    """What storage has to know of a new replica of partition ``index``."""
+    """Return the storage settings for a new replica of partition ``index``."""
     return ReplicaSpec(
         replica_id=replica_id,
         topic=topic.name,

@@ -1,9 +1,10 @@
-"""Brings the results that came with the ends of tasks to the topic of results, each once.
+"""Copies the results that arrived with task acknowledgements to the result topic, exactly once.
 
-They wait in the partition's outbox (``raftlog/state/outbox.py``), where each has a producer id and a sequence
-number. So whichever leader sends one, and however often, the topic takes it once. A new leader first sends
-what it has inherited, and then numbers the rest under an id of its own: if a power cut has taken the end of
-this log, the old numbers may have been used for other results.
+Results wait in the partition's outbox (``raftlog/state/outbox.py``), where each has a producer id and a
+sequence number. The result topic therefore deduplicates them, no matter which leader sends them or how many
+times. A new leader first sends the results that it inherited, and then switches to its own producer id. This
+is necessary because, if a power failure truncated this log, the old sequence numbers may already have been
+used for other results.
 """
 
 from __future__ import annotations
@@ -44,14 +45,14 @@ from raftlog.state.outbox import NO_WRITER, ResultsWritten
 logger = logging.getLogger("raftlog.broker")
 
 OUTBOX_BYTES_MAX: Final = 16 << 20
-"""While a partition has more results that are not written, it takes no further ones."""
+"""A partition accepts no more results while its unwritten results exceed this size."""
 _RECORD_BYTES: Final = 200
-"""A result takes no more than this beside its value, with the header of a batch."""
+"""An upper bound for the size of a result record apart from its value, including the batch header."""
 _BATCH_BYTES: Final = 256 << 10
 _COLLECT_S: Final = 0.01
-"""Results are written no more often: each write is a sync, for which new tasks would wait."""
+"""Minimum interval between writes of results. Each write needs a disk sync, which delays new tasks."""
 _NOTE_MS: Final = 1_000
-"""The log hears no more often what is written."""
+"""Usual interval between the log entries that record which results have been written."""
 _SEQUENCE_MAX: Final = 2**30
 _WRITE_S: Final = 10.0
 _PAUSE_S: Final = 0.1
@@ -59,11 +60,12 @@ _PAUSE_S_MAX: Final = 5.0
 
 
 class ResultWriter:
-    """Empties the outbox of one partition, during one leadership.
+    """Copies task results from one partition's outbox to the result topic, for the duration of one
+    leadership.
 
     Args:
-        replica: the leader.
-        writer: a producer id that nobody has used.
+        replica: the leader replica.
+        writer: a producer id that has never been used.
     """
 
     def __init__(self, replica: RecordReplica, writer: int) -> None:
@@ -72,9 +74,13 @@ class ResultWriter:
         self._replica = replica
         self._own = writer
         self._inherited = len(outbox.results)
-        """So many of the first results are sent under the id of a former leader."""
+        """The number of results at the front of the outbox that must be sent with a previous leader's
+        producer id.
+        """
         self._written = 0
-        """So many of the first results are in the topic, and the log does not know it yet."""
+        """The number of results at the front of the outbox that are in the result topic, but not yet recorded
+        as written in the log.
+        """
         self._noted_ms = replica.host.now_ms()
         self._limit: tuple[Topic | None, int] = None, 0
         self._changed = asyncio.Event()
@@ -82,15 +88,15 @@ class ResultWriter:
         self._task = replica.host.spawn(self._run())
 
     def close(self) -> None:
-        """The leadership is over."""
+        """Stop writing, because leadership has ended."""
         self._task.cancel()
 
     def check_room(self, largest: int) -> None:
-        """Check that further results may join the outbox, of which the largest has so many bytes.
+        """Check that the outbox can accept new results, the largest of which has ``largest`` bytes.
 
         Raises:
-            UnknownTopic, RecordTooLarge: they cannot be written like this.
-            Busy: not now.
+            UnknownTopic, RecordTooLarge: the result topic is missing, or the result is too large for it.
+            Busy: the outbox or the disk is temporarily full.
         """
         replica, host = self._replica, self._replica.host
         _, bytes_max = self._find_topic()
@@ -102,18 +108,19 @@ class ResultWriter:
             raise Busy(f"the disk of broker {host.broker_id} takes no results now")
 
     def wake(self) -> None:
-        """Results are committed."""
+        """Signal that new results were committed to the outbox."""
         self._changed.set()
 
     @property
     def unwritten(self) -> set[int]:
-        """The tasks whose results are committed, and not in the topic yet."""
+        """The offsets of the tasks whose results are committed but not yet written to the result topic."""
         results = self._replica.machine.queues.outbox.results
         return {offset for offset, _ in islice(results, self._written, None)}
 
     async def wait(self, tasks: Iterable[int], seconds: float) -> None:
-        """Wait until those results of these tasks are written that are committed by now, but no longer than
-        this."""
+        """Wait up to ``seconds`` until the already committed results of these tasks are written to the result
+        topic.
+        """
         wanted = self.unwritten.intersection(tasks)
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -139,7 +146,9 @@ class ResultWriter:
         end = len(outbox.results) if is_own else self._inherited * (outbox.writer != NO_WRITER)
         self._changed.clear()
         is_due = host.now_ms() - self._noted_ms >= _NOTE_MS or 2 * outbox.size > OUTBOX_BYTES_MAX
-        if host.cut_part.is_held:  # a cut has the end of a task if it has its result, and the reverse
+        # Pause during an archive cut (cluster snapshot), which must contain both a task's completion and its
+        # result, or neither.
+        if host.cut_part.is_held:
             await asyncio.sleep(_COLLECT_S)
         elif (self._written and is_due) or (not is_own and self._written >= end):
             await self._note(is_own=is_own or self._written >= end)
@@ -151,7 +160,9 @@ class ResultWriter:
                     await self._changed.wait()
 
     async def _note(self, *, is_own: bool) -> None:
-        """Let the outbox forget what is written. ``is_own``: the rest is sent under this leader's id."""
+        """Propose removing the written results from the outbox. If ``is_own`` is true, the rest will use this
+        leader's producer id.
+        """
         outbox, count = self._replica.machine.queues.outbox, self._written
         if outbox.writer == self._own and outbox.sequence > _SEQUENCE_MAX:
             self._renew()
@@ -169,11 +180,11 @@ class ResultWriter:
             raise error
 
     def _renew(self) -> None:
-        """Send the results that are not written under another id."""
+        """Switch to a new producer id for the results that are not written yet."""
         self._own, self._inherited = self._own + 1, 0
 
     def _find_topic(self) -> tuple[Topic, int]:
-        """The topic of results, and the size of its largest batch."""
+        """Return the result topic and its maximum batch size."""
         topic = self._replica.host.image.topics.get(self.topic)
         if topic is None:
             raise UnknownTopic(f"there is no topic {self.topic!r}")
@@ -182,7 +193,7 @@ class ResultWriter:
         return topic, self._limit[1]
 
     async def _write(self, end: int) -> None:
-        """Send a batch of the results below this number."""
+        """Send one batch of the unwritten results that precede index ``end`` of the outbox."""
         replica, outbox = self._replica, self._replica.machine.queues.outbox
         topic, bytes_max = self._find_topic()
         batch = self._encode(end, bytes_max)
@@ -196,9 +207,9 @@ class ResultWriter:
             self._written += batch.count
         except (OutOfOrderSequence, UnknownProducer) as error:
             known = error.details.get("expected", 0) - first
-            if known > 0:  # a former leader has sent a part of them
+            if known > 0:  # a previous leader has already sent some of these results
                 self._written += known
-            else:  # the topic is a new one, or has forgotten this producer
+            else:  # the topic was recreated, or has expired this producer
                 self._renew()
         self._has_written.set()
         self._has_written.clear()
@@ -211,7 +222,8 @@ class ResultWriter:
         failed = [(STATE_HEADER, FAILED), done[1], (REASON_HEADER, b"the result is too large")]
         batch = BatchBuilder(min(bytes_max, _BATCH_BYTES))
         for offset, value in islice(self._replica.machine.queues.outbox.results, self._written, end):
-            fits = len(value) + _RECORD_BYTES <= bytes_max  # unless the limit was lowered since
+            # false only if the limit was lowered after the result was accepted
+            fits = len(value) + _RECORD_BYTES <= bytes_max
             key = result_key(spec.partition, offset)
             if batch.append(now_ms, key, value if fits else b"", done if fits else failed) is None:
                 break

@@ -1,20 +1,23 @@
-"""Retention: the leader decides what is removed, proposes it, and every replica drops it.
+"""Retention: the leader decides which records to delete and proposes that, and every replica then deletes
+them.
 
 ::
 
     segments   [0 ……… 900) [900 …… 1800) [1800 ……            900 = SetLogStart proposed by the leader
                     ▲ dropped once SetLogStart(900) is applied and there is a snapshot at its end
 
-A segment is removed when its newest batch is older than ``retention_ms``, or when the later segments hold
-``retention_bytes``. Age goes by leader time, because timestamps of records may be years off. Only complete
-segments are removed or compacted, so the leader ends the newest one when it is old, with an entry of kind
-SEGMENT_END: a partition that gets few records or none would keep it for ever.
+A segment is deleted when its newest batch is older than ``retention_ms``, or when the later segments hold at
+least ``retention_bytes``. Age is measured in log time (the replicated clock), because record timestamps can
+be off by years. Only sealed segments are deleted or compacted, so the leader rolls the active segment with a
+SEGMENT_END entry once it is old. Otherwise a partition with little or no traffic would keep it forever.
 
-The volumes of a topic that is also compacted are removed in the same way. By age, the log start also moves
-within a volume, and the next compaction removes what lies below: compaction merges old records with new ones.
+If a topic is also compacted, its volume files are deleted by the same rules. Because compaction merges old
+records with new ones, time-based retention also advances the log start within a volume, and the next
+compaction removes the records below it.
 
-The leader also proposes to forget producers that have been idle for long. Groups that need only their latest
-state (the metadata and coordinators) drop what lies below their newest snapshot, without a proposal.
+The leader also proposes to expire producers that have been idle for a long time. Raft groups that need only
+their latest state (the metadata and the coordinators) delete the log below their newest snapshot without a
+proposal.
 """
 
 from __future__ import annotations
@@ -28,25 +31,25 @@ from raftlog.config import TopicConfig
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment
 
 EXPIRY_INTERVAL_MS: Final = 3 * 60_000
-"""A leader proposes to forget idle producers at most this often, in leader time."""
+"""Minimum interval, in log time, between a leader's proposals to expire idle producers."""
 
 
 class StoredVolume(NamedTuple):
-    """A volume, as retention sees it."""
+    """The properties of a volume file or sealed segment that retention needs."""
 
     end_offset: int
     bytes: int
     last_batch_ms: int
-    """Leader time of its last batch."""
+    """The log time of the last batch in the file."""
 
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """What must be kept of a topic. None: everything.
+    """A topic's retention limits. A limit of None means that nothing is deleted for that reason.
 
     Args:
-        ms: entries younger than this, by leader time.
-        bytes: this many of the newest bytes of a partition.
+        ms: keep entries younger than this, measured in log time.
+        bytes: keep this many of each partition's newest bytes.
     """
 
     ms: int | None = None
@@ -54,25 +57,28 @@ class Retention:
 
     @classmethod
     def of(cls, config: TopicConfig) -> Self:
-        """As the topic's settings say. As in Kafka, a topic that is only "compact" has no retention."""
+        """Build the limits from a topic's settings. As in Kafka, a topic whose cleanup policy is only
+        "compact" has none.
+        """
         if not config.has_retention:
             return cls()
         return cls(config.retention_ms, config.retention_bytes)
 
     @property
     def has_limit(self) -> bool:
-        """Whether anything may be removed."""
+        """Whether retention may delete anything."""
         return self.ms is not None or self.bytes is not None
 
     def start_offset(
         self, segments: Sequence[Segment], old_ms: int | None, volumes: Sequence[StoredVolume] = ()
     ) -> int | None:
-        """The base offset of the first segment or volume that has to stay; None: all have to.
+        """Return the offset below which whole segments and volume files can be deleted, or None if all must
+        be kept.
 
         Args:
-            segments: of the log, oldest first. Those that still grow stay.
-            old_ms: the leader time of ``ms`` ago; None: there is no limit of age.
-            volumes: those below the log, oldest first.
+            segments: the log's segments, oldest first. Unsealed segments are always kept.
+            old_ms: the log time before which batches are expired, or None if there is no age limit.
+            volumes: the volume files that precede the segments, oldest first.
         """
         if old_ms is None and self.bytes is None:
             return None
@@ -97,7 +103,9 @@ def _size(segment: Segment) -> int:
 
 
 def last_index_below(segments: Sequence[Segment], offset: int) -> int:
-    """The last index of the segments that hold only records below ``offset``; 0: there are none."""
+    """Return the last log index of the segments that contain only records below ``offset``, or 0 if there are
+    none.
+    """
     index = 0
     for following in segments[1:]:
         if following.base_offset > offset:

@@ -1,7 +1,7 @@
-"""As leader of a partition, puts the tasks of its schedules when they are due.
+"""Runs on a partition's leader, and adds the tasks of its schedules when they are due.
 
-The log says which occurrences are over (``raftlog/state/schedules.py``), so a leader hands nothing over to
-the next, and one that is deposed and does not know it commits nothing.
+The log records which occurrences have been handled (``raftlog/state/schedules.py``). A leader therefore needs
+no handover to its successor, and a deposed leader that has not noticed yet cannot commit anything.
 """
 
 from __future__ import annotations
@@ -26,20 +26,24 @@ logger = logging.getLogger("raftlog.broker")
 
 NAME_CHARS_MAX: Final = 200
 CORRECTION_MS: Final = 3 * 3_600_000
-"""A clock that is set back by less waits until it has caught up, so that nothing is put twice. One that is
-set back by more is taken to have been wrong, as by Debian's cron: schedules go on from the new time."""
+"""If the clock is set back by less than this, schedules wait for it to catch up, so that no task is added
+twice. A larger jump is treated as a correction, as in Debian's cron, and schedules continue from the new
+time.
+"""
 _OWN_HEADERS: Final = frozenset({NAME_HEADER, TIME_HEADER, DUE_HEADER, ID_HEADER})
-"""What cannot be the same for all tasks of a schedule."""
+"""Headers that a schedule may not set, because their values differ from task to task."""
 _LOOK_MS: Final = 5_000
-"""How often the wall clock is read at least, because it may be set."""
+"""Maximum interval between checks of the wall clock, since it may be adjusted."""
 _AGAIN_MS: Final = 1_000
 _UNCOMMITTED_MAX: Final = 128
 _IN_TURN: Final = 16
-"""So many schedules are served before the loop does other things: a thousand may be due at midnight."""
+"""Yield to the event loop after this many schedules, because a thousand may be due at midnight."""
 
 
 class _Plan(NamedTuple):
-    """A schedule needs no look while the wall clock is from ``looked_ms`` to before ``until_ms``."""
+    """The result of checking a schedule. It needs no further check while the wall clock is at or after
+    ``looked_ms`` and before ``until_ms``.
+    """
 
     schedule: Schedule
     looked_ms: int
@@ -48,10 +52,10 @@ class _Plan(NamedTuple):
 
 
 class Scheduler:
-    """For one partition, while this broker leads it.
+    """Adds the scheduled tasks of one partition while this broker leads it.
 
     Args:
-        replica: its leader.
+        replica: the leader replica.
     """
 
     def __init__(self, replica: RecordReplica) -> None:
@@ -63,18 +67,18 @@ class Scheduler:
         self._running: asyncio.Task[None] | None = None
 
     def wake(self) -> None:
-        """The staged state has other schedules."""
+        """Recheck the schedules, because they have changed."""
         self._woken.set()
         if self._running is None or self._running.done():
             self._running = self._host.spawn(self._run())
 
     def stop(self) -> None:
-        """The replica does not lead any more."""
+        """Stop the scheduler, because the replica is no longer the leader."""
         if self._running is not None:
             self._running.cancel()
 
     def check(self, schedule: Schedule) -> None:
-        """Raise ConfigError or RecordTooLarge if no tasks of this schedule could be put."""
+        """Raise ConfigError or RecordTooLarge if this schedule is invalid or its tasks could not be added."""
         if not (0 < len(schedule.name) <= NAME_CHARS_MAX and schedule.name.isprintable()):
             raise ConfigError(f"the name of a schedule has 1 to {NAME_CHARS_MAX} printable characters")
         schedule.check_size()
@@ -86,7 +90,7 @@ class Scheduler:
         self._batch(schedule, now_ms)
 
     def describe(self, state: ScheduleState) -> ScheduleRow:
-        """What clients are told of a schedule."""
+        """Describe a schedule for clients, including its next occurrence and any current problem."""
         schedule, now_ms = state.schedule, self._host.wall_ms()
         plan = self._plans.get(schedule.name)
         problem = plan.problem if plan is not None and plan.schedule == schedule else ""
@@ -122,22 +126,25 @@ class Scheduler:
                     await self._woken.wait()
 
     def _after_ms(self, state: ScheduleState, now_ms: int) -> int:
-        """Up to when occurrences are over. That a clock was corrected is logged only with the next task: if
-        it is this clock that is wrong, and it is set right before, nothing is put twice."""
+        """Return the time up to which a schedule's occurrences have been handled.
+
+        A clock correction is only logged with the next task. If this broker's clock is the wrong one and is
+        fixed before then, no task is added twice.
+        """
         if state.after_ms <= now_ms + CORRECTION_MS:
             return state.after_ms
         plan = self._plans.get(state.schedule.name)
         return now_ms if plan is None else min(plan.looked_ms, now_ms)
 
     async def _put_due(self, state: ScheduleState, now_ms: int) -> _Plan:
-        """Put what is due of a schedule, and say when to look again."""
+        """Add the tasks that are due for a schedule, and return when to check it next."""
         schedule, after_ms = state.schedule, self._after_ms(state, now_ms)
         try:
             for due_ms in occurrences.due(schedule, after_ms, now_ms):
                 while self._uncommitted >= _UNCOMMITTED_MAX:
                     self._woken.clear()
                     await self._woken.wait()
-                    self._woken.set()  # schedules may have changed, too
+                    self._woken.set()  # keep the event set, because the schedules may have changed too
                 current = self._states.get(schedule.name)
                 if current is None or current.schedule is not schedule:
                     break
@@ -152,7 +159,7 @@ class Scheduler:
         return _Plan(schedule, now_ms, now_ms + CORRECTION_MS if next_ms is None else next_ms)
 
     def _put(self, schedule: Schedule, due_ms: int) -> None:
-        """Append the task of an occurrence, if a producer could do so now."""
+        """Append the task for one occurrence, subject to the same checks as a produce request."""
         replica, host = self._replica, self._host
         staged = replica.check_serving()
         if host.store.is_behind:
@@ -169,14 +176,19 @@ class Scheduler:
         traffic.bytes_in += len(batch)
 
     def _answered(self, _result: Any, _error: RaftlogError | None) -> None:
-        """After an error there is another leader, which sees in its log whether the task is there."""
+        """Count a proposal as completed. Errors can be ignored, because the next leader sees in its log
+        whether the task was added.
+        """
         if self._uncommitted >= _UNCOMMITTED_MAX:
             self._woken.set()
         self._uncommitted -= 1
 
     def _batch(self, schedule: Schedule, due_ms: int) -> bytes:
-        """The task of an occurrence. Its key is the schedule's name: compacted topics need one, and with
-        ``order="key"`` a task waits for the one before."""
+        """Build the record batch for one occurrence.
+
+        The record's key is the schedule's name. Compacted topics need a key, and with ``order="key"`` it
+        makes each task wait for the previous one.
+        """
         settings, now_ms, name = self._replica.settings, self._host.wall_ms(), schedule.name.encode()
         builder = BatchBuilder(SCHEDULE_BYTES_MAX)
         headers = [*schedule.headers, (NAME_HEADER, name), (TIME_HEADER, b"%d" % due_ms)]
@@ -194,24 +206,26 @@ class Scheduler:
 
 
 class Schedulers:
-    """Those of the partitions that a broker leads."""
+    """The schedulers of the partitions that a broker leads."""
 
     def __init__(self) -> None:
         self._by_replica: dict[RecordReplica, Scheduler] = {}
 
     def of(self, replica: RecordReplica) -> Scheduler:
-        """That of a partition; raises NotLeader if another broker leads it."""
+        """Return a partition's scheduler, creating it if needed. Raise NotLeader if another broker leads the
+        partition.
+        """
         replica.check_leading()
         if replica not in self._by_replica:
             self._by_replica[replica] = Scheduler(replica)
         return self._by_replica[replica]
 
     def began_serving(self, replica: RecordReplica) -> None:
-        """This broker leads a partition."""
+        """Start the scheduler of a partition that this broker now leads, if it has any schedules."""
         if replica.staged is not None and replica.staged.schedules:
             self.of(replica).wake()
 
     def stopped_serving(self, replica: RecordReplica) -> None:
-        """This broker does not lead it any more."""
+        """Stop the scheduler of a partition that this broker no longer leads."""
         if replica in self._by_replica:
             self._by_replica.pop(replica).stop()

@@ -1,4 +1,6 @@
-"""Reads a partition for a queue: which offsets are tasks, and what their records say of when they begin."""
+"""Scans a partition for a queue, to find which offsets are tasks and to read their due times, priorities and
+keys.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +28,14 @@ _PRIORITY: Final = PRIORITY_HEADER.encode()
 
 
 class Found:
-    """What one read has brought that was not read before.
+    """What one scan of the log found at offsets that had not been scanned before.
 
     Attributes:
-        tasks: their offsets.
-        others: offsets that are no tasks.
-        due: time by the wall clock -> the tasks that do not begin before it.
-        priorities: priority -> its tasks, but for 0.
-        keys: (offset, key) of those that have one, in their order.
+        tasks: the offsets of the tasks.
+        others: the offsets that are not tasks, such as transaction markers.
+        due: maps each wall-clock due time to the tasks that are delayed until then.
+        priorities: maps each nonzero priority to its tasks.
+        keys: (offset, key) for each task that has a key, in offset order.
     """
 
     __slots__ = ("due", "keys", "others", "priorities", "tasks")
@@ -47,15 +49,16 @@ class Found:
 
 
 class TaskFinder:
-    """Finds the tasks of one queue, each once.
+    """Scans the log for the tasks of one queue, and reports each task once.
 
     Args:
-        replica: the leader.
-        queue: what is finished need not be read.
+        replica: the leader replica.
+        queue: the queue's state, used to skip finished tasks.
 
     Attributes:
-        unread: the offsets that nobody has looked at. Workers may have some, from a former leader.
-        wants_keys, wants_priorities: whether these are read, too.
+        unread: the offsets that have not been scanned yet. Workers may hold some of them from a previous
+            leader.
+        wants_keys, wants_priorities: whether the scan also extracts keys and priorities.
     """
 
     def __init__(self, replica: RecordReplica, queue: QueueState) -> None:
@@ -65,30 +68,32 @@ class TaskFinder:
         self.wants_priorities = False
 
     def begin_again(self, queue: QueueState) -> None:
-        """Read all again: more has to be known of it."""
+        """Restart the scan from the queue's start, because keys or priorities are now needed."""
         self.unread = queue.done.complement(queue.start)
 
     def first(self, start: int, end: int) -> int | None:
-        """The first of these offsets that is not read."""
+        """Return the first unscanned offset in this range, or None if there is none."""
         return next((first for first, _ in self.unread.within(start, end)), None)
 
     def count(self, start: int, end: int) -> int:
-        """How many of these offsets are not read."""
+        """Return the number of unscanned offsets in this range."""
         if start:
             return sum(following - first for first, following in self.unread.within(start, end))
         return self.unread.size - sum(last - first for first, last in self.unread.within(end, OFFSET_MAX))
 
     async def read(self, offset: int) -> list[Buffer]:
-        """Frames from this offset on."""
+        """Read log frames, starting with the batch that contains this offset."""
         replica = self._replica
         found = replica.log.try_read(offset, replica.node.applied, _READ_BYTES)
         return await replica.read(offset, _READ_BYTES) if found is None else found
 
     def skip_missing(self, offset: int) -> bool:
-        """Pass over records that nobody has any more: nobody can do these tasks, and others can be done.
-        Returns False if there are no such records at this offset."""
+        """Skip a range of permanently lost records, so that the tasks after it can still be delivered.
+
+        Return False if this offset is not in such a range.
+        """
         lost = self._replica.log.missing_ranges()
-        if offset < self._replica.log.start_offset:  # the archive lacks a volume
+        if offset < self._replica.log.start_offset:  # a volume file is missing from the archive
             volumes = self._replica.find_volumes(offset, offset + 1)
             lost += [(volume.base_offset, volume.end_offset) for volume in volumes]
         for first, end in lost:
@@ -98,8 +103,9 @@ class TaskFinder:
         return False
 
     def sort(self, frames: list[Buffer], start: int, end: int) -> Found | None:
-        """Look at the offsets from ``start`` to ``end``, as far as these frames reach. None: they have no
-        batch."""
+        """Classify the offsets from ``start`` to ``end`` that these frames cover, and mark them as scanned.
+        Return None if the frames contain no batch in that range.
+        """
         is_clean = isinstance(frames, VolumeFrames)
         aborted = [] if is_clean else self._replica.machine.aborted_in(start, end)
         position, found = start, Found()
@@ -124,9 +130,11 @@ class TaskFinder:
         return found if position > start else None
 
     def _read_records(self, batch: memoryview, found: Found) -> None:
-        """Most batches need not be decoded: the name of a header is nowhere in their bytes."""
+        """Extract due times, priorities and keys from a batch. Most batches need not be decoded, because the
+        header names do not occur in their bytes.
+        """
         unread = self.unread
-        with suppress(CorruptBatch):  # the worker that gets it says so
+        with suppress(CorruptBatch):  # the worker that receives the batch reports the corruption
             plain = bytes(uncompressed(batch, BatchHeader.parse(batch)))
             if self.wants_keys:
                 keys = keys_of(plain, BatchHeader.parse(plain))
@@ -141,7 +149,9 @@ class TaskFinder:
 
 
 def is_plain(frame: Buffer) -> bool:
-    """Whether all records of a batch are tasks that are due, as far as the batch itself says."""
+    """Return whether all records in this batch are tasks without a delay, judging only by the batch
+    itself.
+    """
     if is_marker(frame, 0) or is_gap(frame):
         return False
     batch = _batch_in(frame, 0)
@@ -152,7 +162,7 @@ def is_plain(frame: Buffer) -> bool:
 
 
 def batches_of(buffers: list[Buffer]) -> Iterable[tuple[Buffer, int]]:
-    """Buffer and position of each frame that is a batch."""
+    """Yield the buffer and position of each log frame that contains a record batch."""
     for buffer in buffers:
         at, size = 0, len(buffer)
         while at < size:

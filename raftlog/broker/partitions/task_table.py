@@ -1,15 +1,17 @@
-"""Where each task of a queue is, in the memory of one partition's leader. A task is in one place::
+"""Tracks the state of each task of a queue, in the memory of one partition's leader. Each task is in one
+state::
 
                      DELAYED, BEHIND
                          ^      |
                          |      v
-    UNSEEN --- look -->    FREE    --- give -->  HELD  --- settle -->  ENDING  --- committed -->  DONE
+    UNSEEN --- scan -->    FREE    --- give -->  HELD  --- settle -->  ENDING  --- committed -->  DONE
        |                    ^                     |                      |                         ^
        v                    +---------------------+                      v                         |
     NO_TASK                   failed, lost, or too slow               STAGED  --- its marker ------+
 
-Each place is a set of ranges, so a million tasks in a row cost as little as one. Who has a task is a fact
-beside its place: it keeps its worker while its end is under way, and is HELD again if that fails.
+Each state is stored as a set of offset ranges, so a million consecutive tasks cost as little as one. Leases
+are tracked separately from states: a task stays leased to its worker while its completion is in flight, and
+returns to HELD if that fails.
 """
 
 from __future__ import annotations
@@ -22,22 +24,23 @@ from raftlog.record.runs import Runs
 
 
 class Place(Enum):
-    """Where a task is. The first and the last have no sets: the table knows nothing of these tasks."""
+    """The delivery state of a task. The table stores nothing for tasks that are UNSEEN or DONE."""
 
     UNSEEN = auto()
     NO_TASK = auto()
-    """Markers of transactions, aborted records, and what compaction has removed. These offsets are finished
-    with the tasks beside them."""
+    """The offset holds a transaction marker, or an aborted or compacted record. It is finished together with
+    adjacent tasks.
+    """
     FREE = auto()
     DELAYED = auto()
-    """It is not due yet, or has to pause."""
+    """The task is not due yet, or is waiting for a retry delay or rate limit."""
     BEHIND = auto()
-    """It waits for an earlier task of its key."""
+    """The task is waiting for an earlier task with the same key."""
     HELD = auto()
     ENDING = auto()
-    """The entry that ends or stages it is not committed yet."""
+    """The log entry that finishes the task, or adds it to a transaction, is not committed yet."""
     STAGED = auto()
-    """An open transaction finishes it."""
+    """An open transaction will finish the task when it commits."""
     DONE = auto()
 
 
@@ -52,15 +55,18 @@ MOVES: Final[dict[Place, frozenset[Place]]] = {
     Place.ENDING: _ANYWHERE | {Place.HELD, Place.STAGED},
     Place.STAGED: _ANYWHERE | {Place.HELD},
 }
-"""Where a task may go from each place. One that nobody has any more is UNSEEN until it is placed anew."""
+"""The allowed transitions from each state. A task whose lease ends is UNSEEN until it is assigned a new
+state.
+"""
 
 
 class TaskTable:
-    """The tasks of one queue in one partition. Only its methods change what its attributes show.
+    """The states and leases of one queue's tasks in one partition. Callers must treat the attributes as
+    read-only.
 
     Attributes:
-        leases: worker -> the tasks that it has.
-        leased: all of these.
+        leases: maps each worker to the tasks that it holds.
+        leased: the union of all leases.
     """
 
     __slots__ = ("_places", "leased", "leases")
@@ -71,25 +77,26 @@ class TaskTable:
         self.leased: Final = Runs()
 
     def __getitem__(self, place: Place) -> Runs:
-        """The tasks in a place."""
+        """Return the tasks that are in this state."""
         return self._places[place]
 
     def place_of(self, offset: int) -> Place:
-        """Where a task is that is not done."""
+        """Return the state of an unfinished task."""
         return next((place for place, tasks in self._places.items() if offset in tasks), Place.UNSEEN)
 
     def outside(self, tasks: Runs, *places: Place) -> Runs:
-        """Those of the tasks that are in none of these places."""
+        """Return the subset of ``tasks`` that is in none of these states."""
         for place in places:
             if self._places[place]:
                 tasks = tasks.without(self._places[place])
         return tasks
 
     def move(self, tasks: Runs, to: Place) -> None:
-        """Put tasks into a place. They must not be one of the table's own sets.
+        """Move tasks to a new state. ``tasks`` must not be one of the table's own sets, since those are
+        modified.
 
         Raises:
-            AssertionError: :data:`MOVES` lacks that move.
+            AssertionError: :data:`MOVES` does not allow the transition.
         """
         if not tasks:
             return
@@ -101,7 +108,7 @@ class TaskTable:
                 ensure(there.size == size or to in MOVES[place], "no such move", place, to, tasks)
 
     def lease(self, worker: str, tasks: Runs) -> None:
-        """A worker has these tasks now, which nobody had."""
+        """Lease these tasks to a worker. They must not be leased already."""
         if not tasks:
             return
         size = self.leased.size
@@ -111,11 +118,11 @@ class TaskTable:
         self.move(self.outside(tasks, Place.ENDING, Place.STAGED), Place.HELD)
 
     def of(self, worker: str) -> Runs:
-        """The tasks that a worker has."""
+        """Return the tasks leased to a worker."""
         return self.leases.get(worker) or Runs()
 
     def end_lease(self, worker: str, tasks: Runs) -> Runs:
-        """A worker does not have these tasks any more. Returns those that it had."""
+        """End a worker's lease on these tasks, and return those that it actually held."""
         own = self.leases.get(worker)
         if own is None or not tasks:
             return Runs()
@@ -128,7 +135,7 @@ class TaskTable:
         return had
 
     def end_leases(self, tasks: Runs) -> dict[str, Runs]:
-        """Nobody has these tasks any more. Returns who had which."""
+        """End all leases on these tasks, and return which worker held which of them."""
         leased = tasks.common(self.leased)
         ended = {worker: self.end_lease(worker, leased) for worker in (list(self.leases) if leased else ())}
         return {worker: had for worker, had in ended.items() if had}

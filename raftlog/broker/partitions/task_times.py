@@ -1,5 +1,8 @@
-"""A time for each of some tasks: when their workers lose them, or when they may begin. The times are kept by
-ranges of offsets, so a million tasks that a worker names with two numbers cost as little as one."""
+"""Stores a deadline per task, such as when its lease expires or when it becomes due.
+
+Deadlines are stored per offset range, so a million consecutive tasks, which a worker can name with two
+numbers, cost as little as one.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,11 @@ from typing import Final
 from raftlog.record.runs import Runs
 
 OUTDATED_MAX: Final = 1_000
-"""So many times of tasks that have ended, and as many as are needed, may wait until they come."""
+"""The heap is rebuilt once its stale entries outnumber the live ones by more than this."""
 
 
 class TaskTimes:
-    """Such times, of one queue in one partition."""
+    """Maps the tasks of one queue in one partition to deadlines, and finds those that are overdue."""
 
     __slots__ = ("_due", "_ends", "_starts", "_times")
 
@@ -22,21 +25,25 @@ class TaskTimes:
         self._starts: list[int] = []
         self._ends: list[int] = []
         self._times: list[int] = []
-        """These three describe ranges that do not overlap, in their order."""
+        """These three parallel lists describe non-overlapping offset ranges and their deadlines, sorted by
+        offset.
+        """
         self._due: list[tuple[int, int, int]] = []
-        """A heap of (time, start, end). Parts of a range may have ended, or got another time."""
+        """A heap of (deadline, start, end). An entry may be stale, if some of its tasks were removed or given
+        a new deadline.
+        """
 
     def __len__(self) -> int:
-        """How many times are remembered."""
+        """Return the number of entries in the heap, including stale ones."""
         return len(self._due)
 
     @property
     def next_ms(self) -> int | None:
-        """No time comes before this one; None: there is none."""
+        """A lower bound for the earliest deadline, or None if there are no deadlines."""
         return self._due[0][0] if self._due else None
 
     def set(self, tasks: Runs, due_ms: int) -> None:
-        """These tasks have this time, in place of the one that they had."""
+        """Set the deadline of these tasks, replacing any previous one."""
         for start, end in tasks:
             at = self._cut_out(start, end)
             self._insert(at, start, end, due_ms)
@@ -45,12 +52,12 @@ class TaskTimes:
             self._due = sorted(zip(self._times, self._starts, self._ends, strict=True))
 
     def remove(self, tasks: Runs) -> None:
-        """These tasks have no time any more."""
+        """Remove the deadlines of these tasks."""
         for start, end in tasks if self._starts else ():
             self._cut_out(start, end)
 
     def among(self, tasks: Runs) -> Runs:
-        """Those of the tasks that have a time."""
+        """Return the subset of ``tasks`` that has a deadline."""
         starts, ends = self._starts, self._ends
         return Runs(
             (max(start, starts[at]), min(end, ends[at]))
@@ -59,12 +66,12 @@ class TaskTimes:
         )
 
     def time_of(self, offset: int) -> int | None:
-        """That of one task."""
+        """Return the deadline of one task, or None if it has none."""
         at = bisect_right(self._ends, offset)
         return self._times[at] if at < len(self._starts) and self._starts[at] <= offset else None
 
     def take_overdue(self, now_ms: int) -> Runs:
-        """Remove the tasks whose time is up, and return them."""
+        """Remove and return the tasks whose deadline has passed."""
         found: list[tuple[int, int]] = []
         while self._due and self._due[0][0] <= now_ms:
             _, start, end = heappop(self._due)
@@ -77,7 +84,9 @@ class TaskTimes:
         return overdue
 
     def _cut_out(self, start: int, end: int) -> int:
-        """Remove these offsets from the ranges. Returns the position that they would have among them."""
+        """Remove these offsets from the ranges, and return the list index at which to insert a range that
+        covers them.
+        """
         low, high = bisect_right(self._ends, start), bisect_left(self._starts, end)
         if low >= high:
             return low

@@ -1,16 +1,17 @@
-"""Thinning: retention removes finished tasks also behind one that is not.
+"""Queue compaction: lets retention delete finished tasks even if an older task is still unfinished.
 
-The log start cannot pass a task that a queue keeps. So what retention would remove behind it is rewritten to
-volumes that have only the tasks which some such queue has not finished, at their offsets::
+The log start offset cannot advance past an unfinished task of a queue that holds back retention. The expired
+records after such a task are therefore rewritten to volumes (immutable record files). These contain only the
+tasks that some such queue has not finished, at their original offsets::
 
     before    │ 7 ✓ ✓ ✓ ✓ │ ✓ ✓ 13 ✓ ✓ │ ✓ ✓ 19 20 21 …
-                ▲ log start            ▲ retention is over below
+                ▲ log start            ▲ records below have expired
     after     │ 7 13                   │ ✓ ✓ 19 20 21 …
                 a volume                 segments
 
-This module decides what to rewrite, and ``compaction.py`` does it. A part is rewritten when a quarter of it
-goes, so in the end no more than three times its size is written, and a backlog not at all. Once a day any
-part is from which something goes.
+This module decides what to rewrite, and ``compaction.py`` does the work. A volume or segment is rewritten
+once a quarter of it can be removed. In total, at most three times its size is therefore written, and an
+unprocessed backlog is never rewritten. A daily sweep rewrites every file from which anything can be removed.
 """
 
 from __future__ import annotations
@@ -28,20 +29,28 @@ from raftlog.state.queues import QueueState
 from raftlog.storage.segments.segment import Segment
 
 THINNING_LEVEL: Final = 7
-"""The feature level from which on all brokers go on archiving behind volumes that replicas have."""
+"""The feature level from which all brokers can continue archiving after volume files that are stored
+locally.
+"""
 GRACE_MS: Final = 10_000
-"""A task has to hold back retention for so long. Most are finished by then, and the log start follows."""
+"""A task must hold back retention for this long before anything is rewritten. Most tasks finish by then, and
+the log start simply advances.
+"""
 SWEEP_MS: Final = 24 * 3_600_000
-"""So often, in leader time, also those parts are rewritten from which little goes."""
+"""Interval, in log time, between sweeps that also rewrite files with only a few finished tasks."""
 _KEPT_PER_GAINED: Final = 3
 _SMALL_BYTES: Final = 1 << 20
-"""A volume of this size is merged with the next one when that is rewritten."""
+"""A volume file up to this size is merged into the next one when that is rewritten."""
 _VOLUMES_AT_ONCE: Final = 4
-"""One rewrite ends when it would write so many full volumes: it needs that room, and others wait."""
+"""One rewrite produces at most about this many full volume files, since it needs the disk space and delays
+other partitions.
+"""
 
 
 class Finished(NamedTuple):
-    """The records that may go, and from what that follows."""
+    """The offsets of finished tasks that may be removed, and the queues and settings from which they were
+    computed.
+    """
 
     offsets: Runs
     queues: Sequence[QueueState]
@@ -49,7 +58,9 @@ class Finished(NamedTuple):
 
 
 class Rewrite(NamedTuple):
-    """New volumes replace ``volumes`` and ``segments``. Those ``before`` and ``after`` them stay."""
+    """A plan to replace ``volumes`` and ``segments`` with new volume files. The volumes ``before`` and
+    ``after`` them are kept.
+    """
 
     before: Sequence[Volume]
     volumes: Sequence[Volume]
@@ -58,14 +69,14 @@ class Rewrite(NamedTuple):
 
 
 class _Part(NamedTuple):
-    """A volume or a segment. Its bytes are taken to be spread evenly over its records."""
+    """Size estimates for one volume file or segment, assuming that all of its records have the same size."""
 
     base_offset: int
     end_offset: int
     kept_bytes: float
     gained_bytes: float
     fetched_bytes: int
-    """What has to come from the archive to rewrite it."""
+    """The number of bytes that must be downloaded from the archive to rewrite this file."""
 
     @property
     def profit(self) -> float:
@@ -79,11 +90,12 @@ class _Look(NamedTuple):
 
 
 class Thinning:
-    """What the leader of a partition knows of that.
+    """Plans queue compaction on a partition's leader: chooses the files to rewrite without their finished
+    tasks.
 
     Args:
         partition: the replica.
-        volume_bytes: size of a full volume.
+        volume_bytes: the size of a full volume file.
     """
 
     def __init__(self, partition: RecordReplica, volume_bytes: int) -> None:
@@ -91,22 +103,30 @@ class Thinning:
         self._volume_bytes = volume_bytes
         self._expired: tuple[int, TopicConfig | None] = 0, None
         self._look: _Look | None = None
-        """The last one that found nothing to do, while tasks hold back retention."""
+        """The last check that found nothing to rewrite, or None if no task is holding back retention."""
         self._sweeps: int | None = None
-        """How many times ``SWEEP_MS`` had passed then."""
+        """The log time of the last check divided by ``SWEEP_MS``. A new sweep starts when this number
+        increases.
+        """
         self._swept = OFFSET_MAX
-        """How far the present sweep has come."""
+        """The offset that the current daily sweep has reached, or OFFSET_MAX if no sweep is running."""
         self._unremovable: dict[Volume, int] = {}
-        """How many finished records have stayed in volumes, because their batches do not decode."""
+        """The number of finished records in each volume file that could not be removed, because their batches
+        cannot be decoded.
+        """
 
     def note_expired(self, offset: int, settings: TopicConfig) -> None:
-        """By these settings, retention would remove the records below this offset if no queue kept them."""
+        """Record that, with these settings, retention would delete the records below this offset if no queue
+        needed them.
+        """
         if settings != self._expired[1]:
             self._look = None
         self._expired = offset, settings
 
     def _held_below(self) -> int:
-        """Up to which offset tasks hold back retention; 0: they do not."""
+        """Return the offset up to which retention would delete records if unfinished tasks did not hold it
+        back, or 0 if none do.
+        """
         partition, (expired, settings) = self._partition, self._expired
         kept_from = partition.check_serving().queues.kept_from
         is_held = kept_from is not None and kept_from < expired and settings == partition.settings
@@ -116,7 +136,7 @@ class Thinning:
         return [each for each in self._partition.check_serving().queues.by_group.values() if each.keeps]
 
     def find_finished(self, end: int = OFFSET_MAX) -> Finished | None:
-        """The records below ``end`` that may go; None: no task holds back retention."""
+        """Return the expired, finished tasks below ``end``, or None if no task is holding back retention."""
         end = min(end, self._held_below())
         if not end:
             return None
@@ -129,8 +149,11 @@ class Thinning:
         return Finished(found or Runs(), queues, self._partition.settings)
 
     def still_holds(self, finished: Finished) -> bool:
-        """Whether these records may still go. A queue that is opened or moved is a new one, and may have
-        them as tasks. In all others, what was finished stays so."""
+        """Return whether these records may still be removed.
+
+        A queue that was opened or reset since is a new object, and may need them as tasks. In all other
+        queues, finished tasks stay finished.
+        """
         return finished.settings == self._partition.settings and all(
             any(queue is known for known in finished.queues) for queue in self._keeping_queues()
         )
@@ -138,11 +161,11 @@ class Thinning:
     def choose(
         self, volumes: Sequence[Volume], segments: Sequence[Segment]
     ) -> tuple[Rewrite, Finished] | None:
-        """What to rewrite now; None: nothing.
+        """Return the rewrite to perform now and the tasks that it removes, or None if none is due.
 
         Args:
-            volumes: all of the partition.
-            segments: those behind them that may become volumes.
+            volumes: all of the partition's volume files.
+            segments: the segments after them that may be converted to volumes.
         """
         partition, look, expired = self._partition, self._look, self._held_below()
         kept_from, now_ms = partition.check_serving().queues.kept_from, partition.host.now_ms()
@@ -157,7 +180,8 @@ class Thinning:
             if self._sweeps is not None and sweeps > self._sweeps:
                 self._swept = 0
             self._sweeps = sweeps
-            # While the log start moves on, it will soon have passed the part in which it is.
+            # While the log start is advancing, it will soon pass the file that contains it, so rewriting that
+            # part gains nothing.
             counted_from = 0 if kept_from == look.kept_from else kept_from
             old = [each for each in segments if each.end_offset <= look.expired]
             rewrite = self._plan(volumes, old, finished.offsets, counted_from)
@@ -167,7 +191,9 @@ class Thinning:
         return None
 
     def note_made(self, volumes: Sequence[Volume], made: Sequence[Volume], finished: Finished) -> None:
-        """The partition has these volumes now, of which some were just made."""
+        """Update the counts of unremovable records after a rewrite. ``made`` is the subset of ``volumes``
+        that it produced.
+        """
         self._unremovable = {each: self._unremovable[each] for each in volumes if each in self._unremovable}
         for volume in made:
             stayed = volume.record_count - _count_left(volume, finished.offsets)
@@ -177,7 +203,9 @@ class Thinning:
     def _plan(
         self, volumes: Sequence[Volume], segments: Sequence[Segment], finished: Runs, counted_from: int
     ) -> Rewrite | None:
-        """The first parts that follow one another and are worth it, with small volumes before them."""
+        """Choose the first run of consecutive files that are worth rewriting, plus any small volumes just
+        before it.
+        """
         parts = [self._measure(each, finished, counted_from) for each in volumes]
         parts += [self._measure(each, finished, counted_from) for each in segments]
         count = len(volumes)
@@ -199,7 +227,9 @@ class Thinning:
         return Rewrite(volumes[:first], volumes[first:end], segments[: max(end - count, 0)], volumes[end:])
 
     def _measure(self, part: Volume | Segment, finished: Runs, counted_from: int) -> _Part:
-        """Offsets without a record may count as unfinished, so at least so many records go."""
+        """Estimate how many bytes a rewrite of this file keeps and frees. Offsets without a record may count
+        as unfinished, so the gain is a lower bound.
+        """
         start, end, left = part.base_offset, part.end_offset, _count_left(part, finished)
         if isinstance(part, Volume):
             size, count = part.length, part.record_count
@@ -216,8 +246,11 @@ class Thinning:
         return part.gained_bytes > 0 and (part.profit >= 0 or part.end_offset > self._swept)
 
     def _count_due(self, segments: Sequence[_Part]) -> int:
-        """How many of the first segments to rewrite. A log has no holes, so those from which nothing goes are
-        copied if enough goes behind them."""
+        """Return how many of the leading segments to rewrite.
+
+        The log cannot have holes, so a segment with nothing to remove is copied too if enough is gained after
+        it.
+        """
         best, found = 0.0, 0
         for count, profit in enumerate(accumulate(each.profit for each in segments), 1):
             last = segments[count - 1]
@@ -226,16 +259,19 @@ class Thinning:
         return found
 
     def _is_merged(self, volume: Volume, following: _Part, kept_bytes: float) -> bool:
-        """Whether to rewrite a volume with what follows it, of which so much stays. As it is at most twice as
-        large, few volumes come about, and a record is copied a few times only."""
+        """Return whether to merge a volume into the rewrite that follows it, which keeps ``kept_bytes``.
+
+        Merging only volumes up to twice that size keeps the number of volumes small, while each record is
+        copied only a few times.
+        """
         if volume.end_offset != following.base_offset:
-            return True  # it ends within a segment
+            return True  # the volume ends in the middle of the following segment
         limit = _SMALL_BYTES if volume.is_archived else max(_SMALL_BYTES, 2 * kept_bytes)
         return not volume.is_lost and volume.length <= limit and volume.length < self._volume_bytes
 
 
 def _count_left(part: Volume | Segment, finished: Runs) -> int:
-    """How many of its offsets are not finished, outside of gaps."""
+    """Return the number of unfinished offsets in a volume file or segment, not counting offset gaps."""
     return offsets_between(
         finished.count(part.base_offset, part.end_offset), part.end_offset - part.base_offset
     )

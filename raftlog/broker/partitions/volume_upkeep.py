@@ -1,16 +1,18 @@
-"""What the archive has of a partition's volumes: what is missing is written again, and what nobody needs
-goes.
+"""Maintains a partition's volumes (immutable record files) in the archive: uploads missing ones again, and
+deletes unneeded ones.
 
-Every replica looks, because each has its own disk:
+Every replica takes part, because each has its own disk:
 
-- Before it drops segments that volumes replace, it looks whether the archive has these, whole. If the store
-  does not answer, the segments stay.
-- A volume that is gone, cut short or damaged is made again from segments that are still here. It has the same
-  bytes then, which its SHA-256 proves, and the same name. The leader begins. Other replicas, which may have
-  kept more, do it if the volume is still missing later.
+- Before a replica deletes segments that volumes replace, it checks that the archive has those volumes in
+  full. If the object store does not respond, the segments are kept.
+- A volume that is missing, truncated or damaged is rebuilt from local segments. The result has the same name
+  and the same bytes, as verified by its SHA-256. The leader tries first. Other replicas, which may have kept
+  more segments, try later if the volume is still missing.
 
-A reader that finds damage in a volume leaves a note beside it, an empty object ``<volume>.damaged``, because
-the size of the volume says nothing, and perhaps only another replica has its records."""
+A reader that finds damage in a volume writes an empty marker object, ``<volume>.damaged``, next to it. The
+marker is needed because a listing does not reveal the damage, and another replica may be the only one that
+still has the records.
+"""
 
 from __future__ import annotations
 
@@ -33,21 +35,23 @@ from raftlog.storage.replica_log import ReplicaLog
 logger = logging.getLogger("raftlog.broker")
 
 FRESH_S: Final = 60.0
-"""For so long a look at the archive counts."""
+"""How long the result of an archive listing is trusted."""
 LOOK_AGAIN_S: Final = 10.0
-"""When more segments are to go than that look allows."""
+"""Minimum interval before listing the archive again, when the last listing does not cover all segments that
+are due for deletion.
+"""
 OTHERS_AFTER_S: Final = 60.0
-"""The leader has so much time to write a volume again before other replicas do."""
+"""Followers give the leader this much time to upload a missing volume file before they try themselves."""
 RETRY_S: Final = 600.0
-"""When to try again to write a volume of which this replica lacks records."""
+"""Interval between attempts to rebuild a volume file for which this replica lacks records."""
 _PAUSE_S: Final = 30.0
-"""After a failure of the store."""
+"""Backoff after an error from the object store."""
 _DAMAGED: Final = ".damaged"
 _HASTE: Final = 8
 
 
 class Partition(Protocol):
-    """The replica, as far as this module knows it."""
+    """The parts of a partition replica that this module uses."""
 
     log: ReplicaLog
     machine: PartitionState
@@ -62,7 +66,7 @@ class Partition(Protocol):
 
 
 class Compaction(Protocol):
-    """What makes volumes of its segments."""
+    """The parts of a replica's compaction component that this module uses."""
 
     @property
     def changing(self) -> asyncio.Lock: ...
@@ -70,13 +74,13 @@ class Compaction(Protocol):
 
 
 class VolumeUpkeep:
-    """The part of one replica in that.
+    """Verifies, repairs and cleans up one partition's volume files in the archive, on behalf of one replica.
 
     Args:
         partition: the replica.
-        compaction: its compaction.
-        find_archive: returns the archive; None: there is none.
-        find_cuts: returns what is known of the cuts that are kept.
+        compaction: the replica's compaction component.
+        find_archive: returns the current archive, or None if there is none.
+        find_cuts: returns the known archive cuts (cluster snapshots) that are being retained.
     """
 
     def __init__(
@@ -95,30 +99,34 @@ class VolumeUpkeep:
         self._forget()
 
     def _forget(self) -> None:
-        """Know nothing of the archive."""
+        """Reset all cached knowledge about the archive."""
         self._term = 0
-        """In which this replica leads, or led last."""
+        """The Raft term in which this replica most recently was the leader."""
         self._copied: set[str] = set()
-        """Names of volumes that replicas have, too, and of which this leader has found or written copies."""
+        """The names of locally stored volume files whose archive copies this leader has found or uploaded."""
         self._unneeded: Unneeded | None = None
         self._stale: list[str] = []
-        """Notes that hold no more."""
+        """The names of obsolete marker objects, to be deleted from the archive."""
         self._missing: dict[Volume, float] = {}
-        """Volume -> when to write it again, by the loop's clock."""
+        """Maps each volume file that is missing from the archive to the event loop time at which to upload it
+        again.
+        """
         self._damaged: set[Volume] = set()
-        """Those in which this replica has found damage, until it has said so."""
+        """Volume files in which this replica has found damage that it has not yet marked in the archive."""
         self._is_in_doubt = False
-        """The archive may lack something."""
+        """True if the archive may be missing a volume file, so that a full check is needed."""
         self._seen = -FRESH_S, 0
-        """When the archive was last looked at, and up to which index of the log it had all volumes."""
+        """The time of the last archive check, and the log index up to which the archive then had all volume
+        files.
+        """
         self._is_asked = False
-        """Segments are to go, as soon as the archive was looked at."""
+        """True if segments are waiting for an archive check before they can be deleted."""
         self._paused_until_s = 0.0
 
-    # -- what is known ---------------------------------------------------------------------------------------
+    # -- archive state ---------------------------------------------------------------------------------------
 
     def _current(self) -> Archive | None:
-        """The archive. If it has moved, what was known of the one before does not count."""
+        """Return the current archive. If it has changed, discard everything known about the previous one."""
         archive = self._find_archive()
         if archive is not self._archive:
             has_moved, self._archive = self._archive is not None, archive
@@ -127,14 +135,14 @@ class VolumeUpkeep:
         return archive
 
     def repairable(self) -> list[Volume]:
-        """The volumes in the archive that this leader could write again."""
+        """Return the volume files in the archive that this leader could upload again from local data."""
         if self._current() is None or self._partition.staged is None:
             return []
         start = self._log.start_offset
         return [each for each in self._expected() if not each.is_archived or each.base_offset >= start]
 
     def missing(self) -> list[str]:
-        """What the archive lacks, as far as this leader knows."""
+        """Describe the offset ranges that this leader knows to be missing from the archive."""
         if self._current() is None or self._partition.staged is None:
             return []
         return [self._describe(each) for each in self._missing]
@@ -143,16 +151,18 @@ class VolumeUpkeep:
         return f"{self._partition.name}, offsets {volume.base_offset} to {volume.end_offset - 1}"
 
     def found_damage(self, volume: Volume) -> None:
-        """A reader has found damage in this volume, or has not found it in the archive."""
+        """Record that a reader found this volume file to be damaged or missing in the archive."""
         if volume not in self._missing:
             self._damaged.add(volume)
 
     def compare(self, found: Mapping[str, int]) -> None:
-        """Take note of what was seen in a look at all partitions. If something is missing, this replica looks
-        itself: it may have come meanwhile.
+        """Compare the expected volume files with a listing of the whole archive.
+
+        If any seem to be missing, schedule this replica's own check, because they may have been uploaded
+        since.
 
         Args:
-            found: names of the objects in the partition's folder -> their sizes.
+            found: maps the name of each object in the partition's folder to its size.
         """
         self._current()
         self._is_in_doubt = bool(self._missing) or not all(
@@ -162,7 +172,7 @@ class VolumeUpkeep:
             self._note_unneeded(found)
 
     def _expected(self) -> list[Volume]:
-        """The volumes that should be in the archive."""
+        """Return the volume files that should be in the archive."""
         return [
             volume
             for volume in self._partition.machine.volumes
@@ -173,33 +183,34 @@ class VolumeUpkeep:
         name = self._name_of(volume)
         return found.get(name) == volume.length and name + _DAMAGED not in found
 
-    # -- before segments go ----------------------------------------------------------------------------------
+    # -- before segments are deleted -------------------------------------------------------------------------
 
     def confirmed(self, index: int) -> int:
-        """Up to which index, at most ``index``, the log may be dropped, because the archive was just seen to
-        have its records. If that is not known, this replica looks soon."""
+        """Return the log index, at most ``index``, up to which a recent check found the records in the
+        archive, so that they may be deleted locally. Schedule a new check if needed.
+        """
         if index < self._log.segments[0].last_index:
-            return index  # nothing would go
+            return index  # no segment would be deleted
         self._current()
         age_s, seen_index = asyncio.get_running_loop().time() - self._seen[0], self._seen[1]
         if age_s > FRESH_S or (index > seen_index and age_s > LOOK_AGAIN_S):
             self._is_asked = True
         return min(index, seen_index) if age_s <= FRESH_S else 0
 
-    # -- what to do ------------------------------------------------------------------------------------------
+    # -- periodic work ---------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Do what is due.
+        """Perform any archive checks, repairs and deletions that are due.
 
         Raises:
-            RaftlogError: that is tried again.
+            RaftlogError: an operation failed, and will be retried later.
         """
         archive, partition, loop = self._current(), self._partition, asyncio.get_running_loop()
         if archive is None or loop.time() < self._paused_until_s:
             return
         if partition.staged is not None and self._term != partition.node.term:
             self._term, self._unneeded, self._stale = partition.node.term, None, []
-            self._copied.clear()  # others may have removed them
+            self._copied.clear()  # another leader may have deleted the copies meanwhile
         try:
             if self._damaged:
                 await self._tell_damage(archive)
@@ -222,8 +233,10 @@ class VolumeUpkeep:
             self._damaged.discard(volume)
 
     async def _look(self, archive: Archive) -> None:
-        """Look which volumes the archive has: all if there are doubts, else those that segments here have,
-        too."""
+        """List the archive and record which volume files are missing.
+
+        Check all volumes if a loss is suspected, and otherwise only those that overlap the local segments.
+        """
         now_s, is_complete = asyncio.get_running_loop().time(), self._is_in_doubt
         begin = self._log.start_offset
         volumes = [each for each in self._expected() if is_complete or each.end_offset > begin]
@@ -250,7 +263,7 @@ class VolumeUpkeep:
     # -- missing volumes -------------------------------------------------------------------------------------
 
     async def _write_again(self, archive: Archive) -> None:
-        """Write the volumes that are missing and of which all records are here."""
+        """Upload each missing volume file again, if this replica has all of its records."""
         spec, loop = self._log.spec, asyncio.get_running_loop()
         for volume in [each for each in self._missing if each not in self._partition.machine.volumes]:
             del self._missing[volume]
@@ -271,7 +284,7 @@ class VolumeUpkeep:
             logger.warning("the archive had lost %s, and has them again", what)
 
     async def _content(self, volume: Volume) -> Sequence[Buffer] | None:
-        """The bytes of a volume; None: this replica does not have them."""
+        """Read or rebuild the contents of a volume file, or return None if this replica lacks the data."""
         log, machine = self._log, self._partition.machine
         if not volume.is_archived:
             with suppress(DamagedData, FileNotFoundError):
@@ -287,7 +300,8 @@ class VolumeUpkeep:
         if segments[0].base_offset > volume.base_offset:
             return None
         async with self._compaction.changing:
-            # It has no records below the log start of that time, which may have been this one.
+            # The volume omits the records below the log start at the time it was built. That offset is
+            # unknown, so try the two likely values.
             for log_start in {0, machine.log_start}:
                 with self._compaction.reporting_damage():
                     copies = await log.volumes.copy_for_archive(
@@ -301,19 +315,19 @@ class VolumeUpkeep:
                         return data
         return None
 
-    # -- copies of what replicas have ------------------------------------------------------------------------
+    # -- copies of locally stored volumes --------------------------------------------------------------------
 
     def has_copies(self, volumes: Sequence[Volume]) -> bool:
-        """Whether the archive has got all of these, as far as this replica knows."""
+        """Return whether the archive has all of these volume files, as far as this replica knows."""
         self._current()
         return all(volume.is_archived or self._name_of(volume) in self._copied for volume in volumes)
 
     async def store_copies(self, volumes: Sequence[Volume]) -> None:
-        """Have copies of volumes in the archive that replicas have on their disks.
+        """Upload copies of these locally stored volume files, unless the archive already has them.
 
         Raises:
-            ArchiveUnavailable, ArchiveRefused: the archive.
-            DamagedData, FileNotFoundError: this replica does not have them.
+            ArchiveUnavailable, ArchiveRefused: the upload failed.
+            DamagedData, FileNotFoundError: this replica has no intact copy of a file.
         """
         archive = self._current()
         if archive is None or self.has_copies(volumes):
@@ -328,11 +342,12 @@ class VolumeUpkeep:
                 await archive.store_volume(self._log.spec, volume, await self._log.volumes.read_file(volume))
                 self._copied.add(self._name_of(volume))
 
-    # -- what nobody needs -----------------------------------------------------------------------------------
+    # -- unneeded volumes ------------------------------------------------------------------------------------
 
     def _note_unneeded(self, found: Mapping[str, int]) -> None:
-        """Note what retention has removed, what compaction has replaced, and what a former leader has written
-        in vain."""
+        """Find the archived objects that are no longer needed: those deleted by retention, replaced by
+        compaction, or left unused by a previous leader.
+        """
         staged, machine, archive = self._partition.staged, self._partition.machine, self._find_archive()
         assert staged is not None, "only leaders know"
         assert archive is not None, "somebody has looked there"
@@ -343,7 +358,7 @@ class VolumeUpkeep:
         for name in found:
             thing, number = split_marker(name.removesuffix(_DAMAGED))
             if thing >= f"{self._folder}/{end:016x}":
-                continue  # it may be named soon
+                continue  # this volume may be added to the state soon
             if thing in found and thing not in needed:
                 unneeded.setdefault(thing, set()).update([number] if number else [])
             elif number or thing not in found:
@@ -353,7 +368,9 @@ class VolumeUpkeep:
         self._unneeded.note(unneeded)
 
     async def _remove_unneeded(self, archive: Archive) -> None:
-        """Remove what no kept cut names. Other clusters may go on from each of these."""
+        """Delete unneeded volume files, unless a retained archive cut (cluster snapshot) refers to them. A
+        cluster can be restored from any of those cuts.
+        """
         unneeded, cuts = self._unneeded, self._find_cuts()
         if self._stale:
             await archive.remove(self._stale)

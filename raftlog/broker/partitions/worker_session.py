@@ -1,4 +1,4 @@
-"""What a broker knows of one worker of a queue, and of the request with which that waits for tasks."""
+"""A broker's state for one queue worker, and for the long poll with which that worker waits for tasks."""
 
 from __future__ import annotations
 
@@ -13,30 +13,32 @@ from raftlog.net.server import Reply, ServerConnection
 from raftlog.record.runs import OFFSET_MAX, Runs
 
 ROOM_MAX: Final = 10_000
-"""The most tasks in one answer."""
+"""Maximum number of tasks in one response."""
 TAKE_BYTES_MAX: Final = 16 << 20
-"""The most bytes of them. With a last batch that exceeds this, an answer still fits into a frame."""
+"""Maximum size of the tasks in one response. Even if the last batch exceeds it, the response fits in a
+network frame.
+"""
 
 
 class WorkerRights(Protocol):
-    """What the user of a worker may do, besides taking tasks."""
+    """The permissions of a worker's user, beyond taking tasks."""
 
     @property
     def principal(self) -> str:
-        """The user; empty if the client knows the cluster's secret."""
+        """The user's name, or an empty string if the client authenticated with the cluster's secret."""
 
     def may_keep(self, topic: str) -> bool:
-        """Whether retention spares the tasks of a queue that it creates."""
+        """Return whether a queue that this user creates may hold back the topic's retention."""
 
     def may_abort(self, transactional_id: str) -> bool:
-        """Whether it may abort these transactions."""
+        """Return whether this user may abort transactions with this transactional id."""
 
     def check_room(self, replica: PartitionReplica) -> None:
-        """Raise ConfigError if it may create no further queue there."""
+        """Raise ConfigError if this user may not create another queue in this partition."""
 
 
 class Poll:
-    """A request that is not answered yet."""
+    """A worker's pending request for tasks (a long poll)."""
 
     __slots__ = ("bytes_max", "is_busy", "key_rate", "limit_ms", "rate", "reply", "room", "since_ms", "timer")
 
@@ -49,12 +51,12 @@ class Poll:
         self.bytes_max = min(bytes_max, TAKE_BYTES_MAX)
         self.limit_ms = request.limit_ms
         self.is_busy = False
-        """Tasks are being read for it."""
+        """True while tasks are being read for this request."""
         self.timer: asyncio.TimerHandle | None = None
 
 
 class Session:
-    """A worker."""
+    """The broker's state for one worker of a queue."""
 
     __slots__ = (
         "client_id",
@@ -82,28 +84,36 @@ class Session:
         self.connection: ServerConnection | None = None
         self.poll: Poll | None = None
         self.lost: dict[int, Runs] = {}
-        """Partition -> tasks that it has lost, and was not told of."""
+        """The tasks, by partition, that the worker has lost but has not been told about yet."""
         self.errors: dict[int, WireError] = {}
-        """Partitions whose leader does not know any more what it has."""
+        """Errors to report to the worker, for partitions in which it must claim its tasks again."""
         self.timer: asyncio.TimerHandle | None = None
-        """Ends the session."""
+        """The timer that ends the session."""
         self.reports = False
-        """Whether it says which tasks it begins."""
+        """Whether the worker reports when it starts a task."""
         self.unbegun: dict[int, Runs] = {}
-        """Partition -> tasks that it has got and not begun, and some that it has given back since."""
+        """The tasks, by partition, that were delivered to the worker but not started. May include some that
+        it has since returned.
+        """
         self.given_ms = 0
-        """When it last got tasks."""
+        """When the worker last received tasks."""
         self.patience_ms = UNBEGUN_MS
-        """So long after that it may begin them."""
+        """How long after a delivery the worker may take to start its tasks, before they are redelivered."""
         self.is_watched = False
         self.marks: dict[tuple[int, int], bool] = {}
-        """(partition, offset) -> whether it is done, for tasks that it has lately marked."""
+        """The worker's unprocessed notifications (marks), keyed by (partition, offset): True if the task is
+        done, False if it has only started.
+        """
         self.marked_on: ServerConnection | None = None
         self.done: dict[int, Runs] = {}
-        """Partition -> tasks that it has marked as done, and some that are finished since."""
+        """The tasks, by partition, that the worker has marked as done. May include some that have since been
+        acknowledged.
+        """
 
     def read_marks(self, leases: Mapping[int, Runs]) -> None:
-        """Take in the marks, and forget tasks that are not among its leases in each partition."""
+        """Process the buffered start and completion notifications (marks), and forget tasks that are no
+        longer in ``leases``.
+        """
         marks, self.marks = self.marks, {}
         begun: dict[int, list[int]] = {}
         for partition, offset in marks:
@@ -117,14 +127,14 @@ class Session:
         self.unbegun, self.done = _among(self.unbegun, leases), _among(self.done, leases)
 
     def note_begun(self, partition: int, tasks: Runs) -> None:
-        """It begins these, perhaps once more."""
+        """Record that the worker is starting these tasks, possibly for a second time."""
         for known in (self.unbegun, self.done):
             if partition in known:
                 known[partition].subtract(tasks)
 
     @property
     def is_heard(self) -> bool:
-        """Whether all that it says is read."""
+        """Whether the broker has read everything that the worker has sent so far."""
         marks = self.marked_on
         return (
             self.connection is not None
@@ -134,11 +144,13 @@ class Session:
 
     @property
     def has_news(self) -> bool:
-        """Whether there is something to tell it besides tasks."""
+        """Whether there are lost tasks or errors to report to the worker."""
         return bool(self.lost or self.errors)
 
     def end_after(self, delay_ms: int, end: Any) -> None:
-        """End the session after this time; 0: not any more."""
+        """Call ``end`` with this session after ``delay_ms``, replacing any previous timer. A delay of 0 only
+        cancels the timer.
+        """
         if self.timer is not None:
             self.timer.cancel()
             self.timer = None
