@@ -1,13 +1,13 @@
-"""Answers that appear word by word in a browser, and go on where they were when the page is loaded again.
+"""Streams answers to a browser word by word, and resumes them when the page is reloaded.
 
-A Serve deployment takes questions as tasks and writes each word of an answer to a topic, under the key of its
-conversation. Another one sends these records to browsers as server-sent events. An event's id is the record's
-offset. A browser that has lost its connection says which one it had last, and gets the next ones, from any
-replica.
+One Serve deployment takes questions as tasks and writes each word of an answer to a topic, keyed by
+conversation. A second deployment sends these records to browsers as server-sent events, with the record's
+offset as the event id. When a browser reconnects, it sends the last id that it received, and any replica can
+continue from there.
 
     python examples/answers.py [--port N] [--seconds N]
 
-Then open http://127.0.0.1:8000, and load the page again amid an answer.
+Then open http://127.0.0.1:8000, and reload the page in the middle of an answer.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from flights import start_ray
 CLUSTER = "answers-demo"
 WORDS = "words"
 PAUSE_S = 0.2
-"""A model that thinks."""
+"""Delay between words, to simulate a slow model."""
 PAGE = """<!doctype html><meta charset="utf-8"><title>Answers</title>
 <form><input name="text" placeholder="Ask" autofocus> <button>Ask</button></form><p></p>
 <script>
@@ -65,15 +65,18 @@ web = FastAPI()
 @serve.deployment(ray_actor_options={"num_cpus": 0})
 @task_consumer(task_processor_config=questions)
 class Model:
-    """Answers questions."""
+    """A stand-in for a language model that answers questions."""
 
     def __init__(self) -> None:
         self.producer = raftlog.connect(CLUSTER).producer(value_serializer=raftlog.serde.json)
 
     @task_handler
     def answer(self, conversation: str, text: str) -> None:
-        """Write an answer, word by word. Who begins it again, because a replica was killed, writes the same
-        numbers, and the page puts each word into its place."""
+        """Write an answer word by word.
+
+        If a replica is killed and the task restarts, the same word numbers are written again, and the page
+        overwrites those words.
+        """
         words = f"You ask: {text} That takes some time to answer, so here is a word after another.".split()
         for number, word in enumerate(words):
             self.producer.send(WORDS, [number, word], key=conversation.encode())
@@ -84,7 +87,7 @@ class Model:
 @serve.deployment(ray_actor_options={"num_cpus": 0})
 @serve.ingress(web)
 class Site:
-    """What browsers see."""
+    """The HTTP frontend that browsers talk to."""
 
     def __init__(self) -> None:
         self.log = raftlog.aio.Log(raftlog.connect(CLUSTER).bootstrap)
@@ -92,14 +95,15 @@ class Site:
 
     @web.get("/")
     def page(self) -> HTMLResponse:
-        """The page."""
+        """Serve the HTML page."""
         return HTMLResponse(PAGE)
 
     @web.post("/questions")
     async def ask(self, text: str) -> str:
-        """Begin a conversation. Returns where its answer can be read."""
+        """Start a conversation, and return the URL from which its answer can be streamed."""
         conversation = uuid.uuid4().hex
-        async with self.log.producer() as producer:  # the first record says where the others will be
+        # Write a first record to learn the partition and offset at which the answer will start.
+        async with self.log.producer() as producer:
             begin = await (await producer.send(WORDS, b'[0, ""]', key=conversation.encode()))
         await self.questions.enqueue_task_async("answer", [conversation, text])
         return f"/answers/{conversation}/{begin.partition}/{begin.offset}"
@@ -108,13 +112,13 @@ class Site:
     async def answer(
         self, conversation: str, partition: int, offset: int, last_event_id: int | None = Header(None)
     ) -> StreamingResponse:
-        """An answer, from its beginning, or from where the browser has lost its connection."""
+        """Stream an answer from its beginning, or from where the browser lost its connection."""
         start = offset if last_event_id is None else last_event_id + 1
         events = self.events(conversation.encode(), partition, start)
         return StreamingResponse(events, media_type="text/event-stream")
 
     async def events(self, key: bytes, partition: int, start: int) -> AsyncIterator[bytes]:
-        """The records of a key, as they come."""
+        """Yield the records with this key as server-sent events, as they arrive."""
         async with self.log.consumer(assign=[(WORDS, partition)]) as consumer:
             await consumer.seek((WORDS, partition), start)
             async for record in consumer:
@@ -127,7 +131,7 @@ class Site:
 
 
 def main() -> None:
-    """Serve for a while."""
+    """Start the cluster and the deployments, and serve requests for ``--seconds``."""
     parser = argparse.ArgumentParser(description="Answers that outlive a reload.")
     parser.add_argument("--port", type=int, default=8000)
     parser.add_argument("--seconds", type=float, default=3600.0, help="how long")

@@ -1,18 +1,19 @@
-"""The three delivery semantics side by side: flights are enriched by three workers that get killed.
+"""Compares the three delivery semantics by enriching flights with three workers that keep getting killed.
 
-Three brokers on a Ray of its own; topic ``flights`` with six partitions, three replicas each. Every mode
-reads it with a group of its own and writes what it makes of it to a topic of its own.
+The example starts its own Ray cluster with three brokers. The topic ``flights`` has six partitions with three
+replicas each. Each mode reads it with its own consumer group and writes the enriched flights to its own
+topic.
 
-*Exactly once* is ``log.process`` with three worker actors, while the driver sends the flights, and brokers,
-workers and the metadata actor are killed at random. Nothing may be lost, and nothing doubled.
+*Exactly once* uses ``log.process`` with three worker actors. While the driver sends the flights, brokers,
+workers and the metadata actor are killed at random. No record may be lost or duplicated.
 
-*At most once* and *at least once* are the loops that one writes by hand. Random kills would make their losses
-and duplicates a matter of luck; so their workers die exactly where it hurts, with a full batch in hand: after
-the commit and before processing, or after processing and before the commit. Exactly those records must then
-be missing, or be there twice.
+*At most once* and *at least once* use hand-written consumer loops. Random kills would make their losses and
+duplicates a matter of luck, so these workers die at the worst moment while holding a full batch: between the
+commit and the processing, or between the processing and the commit. Exactly those records must then be
+missing or duplicated.
 
-All that comes out is compared with what pandas makes of the same data, record by record. The exit code is 0
-only if all of it agrees.
+All output is compared, record by record, with what pandas computes from the same data. The exit code is 0
+only if everything matches.
 
     python examples/exactly_once.py [--flights N] [--seconds S]
 """
@@ -57,38 +58,38 @@ PARTITIONS = 6
 BROKERS = 3
 WORKERS = 3
 BATCH = 500
-"""Records that a worker of the loops takes in hand at once."""
+"""The number of records that a hand-written worker loop polls at once."""
 SPACING = 8
-"""Full batches from one death to the next."""
+"""The number of full batches between two worker deaths."""
 PAUSE_S = (0.5, 2.5)
-"""Between two random kills."""
+"""Minimum and maximum interval between two random kills."""
 SETTLE_S = 120.0
-"""What does not move for this long is stuck."""
+"""The example fails if it makes no progress for this long."""
 LOOK_S = 0.25
-"""Between two looks at a group."""
+"""Interval between checks of a consumer group's progress."""
 PROBLEMS_SHOWN = 10
 
 ByHand = Literal["at-most-once", "at-least-once"]
 
 
 def output_of(semantics: str) -> str:
-    """The topic that a mode writes to."""
+    """Return the name of the output topic for this delivery mode."""
     return f"enriched-{semantics}"
 
 
 def witness_of(semantics: str) -> str:
-    """The name of a mode's witness."""
+    """Return the name of the Witness actor for this delivery mode."""
     return f"witness-{semantics}"
 
 
-# -- by hand: at most once, at least once
+# -- hand-written loops: at most once, at least once
 
 
 class Witness:
-    """Decides who dies when, and remembers what it had in hand.
+    """Decides when a worker dies, and records which flights it was holding.
 
     Args:
-        deaths: how many there are to be.
+        deaths: the total number of worker deaths to cause.
     """
 
     def __init__(self, deaths: int) -> None:
@@ -97,7 +98,7 @@ class Witness:
         self._in_hand: list[list[int]] = []
 
     def dies(self, rows: list[int]) -> bool:
-        """Whether the worker that asks is to die, with these flights in hand."""
+        """Return whether the calling worker should die now, while it holds these flights."""
         if len(rows) < BATCH or len(self._in_hand) == self._deaths:
             return False
         self._batches += 1
@@ -107,12 +108,14 @@ class Witness:
         return True
 
     def in_hand(self) -> list[list[int]]:
-        """What each of the dead had in hand."""
+        """Return the flights that each killed worker was holding."""
         return self._in_hand
 
 
 class Worker:
-    """One member of the group: the loop, with a place to die in. Where it died Ray makes it anew."""
+    """A consumer group member that enriches flights and kills itself when the witness says so. Ray then
+    restarts it.
+    """
 
     def __init__(self, log: Log, semantics: ByHand, enrich: Enricher) -> None:
         self._log = log
@@ -125,7 +128,7 @@ class Worker:
         self._thread.start()
 
     def finish(self) -> None:
-        """Stop after the batch that is in hand; raise what went wrong."""
+        """Stop after the current batch, and raise any error from the worker's thread."""
         self._finished = True
         self._thread.join()
         if self._error is not None:
@@ -134,13 +137,13 @@ class Worker:
     def _run(self) -> None:
         try:
             self._enrich_all()
-        except Exception as error:  # noqa: BLE001  whoever calls finish hears of it
+        except Exception as error:  # noqa: BLE001  finish() raises it
             self._error = error
 
     def _enrich_all(self) -> None:
         semantics, topic = self._semantics, output_of(self._semantics)
-        # An ordinary producer in both: with acks=0, as at-most-once would have it, sends that were under way
-        # could be lost as well, and nobody could say how many.
+        # Both modes use a regular producer. With acks=0, the usual choice for at-most-once, in-flight sends
+        # could be lost too, and the number of losses could not be predicted.
         with (
             self._log.producer() as producer,
             self._log.consumer(
@@ -148,7 +151,7 @@ class Worker:
             ) as consumer,
         ):
             while not self._finished:
-                records = consumer.poll(timeout=0.2)  # at most once: committed before it returns
+                records = consumer.poll(timeout=0.2)  # in at-most-once mode, poll() commits before it returns
                 if semantics == "at-most-once":
                     self._maybe_die(records)
                 for record in records:
@@ -165,7 +168,9 @@ class Worker:
 
 
 def by_hand(log: Log, semantics: ByHand, enrich: Enricher, deaths: int) -> tuple[int, Counter[int]]:
-    """Enrich everything in that mode; return how many workers died, and what they had in hand."""
+    """Enrich all flights with a hand-written loop. Return the number of worker deaths and the flights that
+    those workers held.
+    """
     witness: Any = ray.remote(Witness).options(num_cpus=0, name=witness_of(semantics)).remote(deaths)
     worker = ray.remote(Worker).options(num_cpus=0, max_restarts=-1, max_task_retries=-1)
     workers: list[Any] = [worker.remote(log, semantics, enrich) for _ in range(WORKERS)]
@@ -176,11 +181,13 @@ def by_hand(log: Log, semantics: ByHand, enrich: Enricher, deaths: int) -> tuple
 
 
 def wait_for_group(log: Log, group: str, reached: Callable[[GroupDescription], bool]) -> None:
-    """Wait until a group is where it has to be. TimeoutError if it stands still for SETTLE_S before that."""
+    """Wait until ``reached`` is true for a consumer group. Raise TimeoutError if the group makes no progress
+    for SETTLE_S.
+    """
     seen: GroupDescription | None = None
     deadline = time.monotonic() + SETTLE_S
     while time.monotonic() < deadline:
-        with contextlib.suppress(RaftlogError):  # there is no such group yet, or nobody answers just now
+        with contextlib.suppress(RaftlogError):  # the group does not exist yet, or no broker is responding
             now = log.describe_group(group)
             if reached(now):
                 return
@@ -191,7 +198,7 @@ def wait_for_group(log: Log, group: str, reached: Callable[[GroupDescription], b
 
 
 def is_done(group: GroupDescription) -> bool:
-    """Whether a group has committed all that there is of the input."""
+    """Return whether a consumer group has committed offsets for the entire input."""
     return len(group.offsets) == PARTITIONS and all(each.lag == 0 for each in group.offsets)
 
 
@@ -199,16 +206,19 @@ def is_done(group: GroupDescription) -> bool:
 
 
 class Chaos:
-    """Kills brokers, workers and the metadata actor, in random order and at random times, in a ``with``.
+    """A context manager that kills brokers, workers and the metadata actor, in random order and at random
+    times.
 
     Args:
-        log: of the cluster.
-        group: whose members are the workers.
-        say: prints a line.
+        log: a Log connected to the cluster.
+        group: the consumer group whose members are the workers.
+        say: prints a line of output.
     """
 
     ROUND: Final = ("broker", "worker", "worker", "metadata actor")
-    """Every kind in every round, so that a short run has them all."""
+    """The kinds of process killed in each round. Every round has all kinds, so that even a short run covers
+    them.
+    """
 
     def __init__(self, log: Log, group: str, say: Callable[[str], None]) -> None:
         self.killed: Counter[str] = Counter()
@@ -226,17 +236,19 @@ class Chaos:
             try:
                 victim = self._kill(kinds[-1])
             except (RaftlogError, ray.exceptions.RayError, ProcessLookupError):
-                continue  # whom it was to hit is down already
+                continue  # the intended victim is already down
             if victim is not None:
                 self.killed[kinds.pop()] += 1
                 self._say(f"killed {victim}")
 
     def _kill(self, kind: str) -> str | None:
-        """Kill one of that kind; None if it is better to wait."""
+        """Kill one process of this kind and return its description, or return None if the kill should
+        wait.
+        """
         if kind == "broker":
             brokers = self._log.describe_cluster().brokers
             if any(broker.state != "alive" for broker in brokers):
-                return None  # without a majority nothing moves, and this is about what happens when it does
+                return None  # Keep a majority alive, because without one the cluster would simply stall.
             broker = self._random.choice(brokers)
             ray.kill(broker_actor(CLUSTER, broker.id))
             return f"broker {broker.id}"
@@ -260,7 +272,7 @@ class Chaos:
 
 
 def send_all(log: Log, records: Sequence[Sent], seconds: float) -> None:
-    """Send the flights, evenly over that time."""
+    """Send the flights at a steady rate over ``seconds``."""
     began = time.monotonic()
     sent = 0
     with log.producer() as producer:
@@ -275,22 +287,22 @@ def send_all(log: Log, records: Sequence[Sent], seconds: float) -> None:
 def exactly_once(
     log: Log, records: Sequence[Sent], enrich: Enricher, seconds: float, say: Callable[[str], None]
 ) -> Counter[str]:
-    """Send and enrich everything while the cluster is being killed; return who was, by kind."""
+    """Send and enrich all flights while processes are being killed. Return the number of kills by kind."""
     group = "exactly-once"
     with log.process(INPUT, output_of(group), group, enrich, workers=WORKERS) as processing:
         wait_for_group(log, group, lambda now: len(now.members) == WORKERS)
         with Chaos(log, group, say) as chaos:
             send_all(log, records, seconds)
         wait_for_group(log, group, is_done)
-        processing.stop(SETTLE_S)  # one that was killed last may not be back yet
+        processing.stop(SETTLE_S)  # the most recently killed worker may still be restarting
     return chaos.killed
 
 
-# -- the accounts
+# -- verification
 
 
 def read_all(log: Log, topic: str) -> Iterator[Record]:
-    """Everything that is committed in a topic, from offset 0 on, in the order of each partition."""
+    """Yield all committed records of a topic, in offset order within each partition."""
     ends = {
         (topic, each.index): each.committed for each in log.describe_topic(topic).partitions if each.committed
     }
@@ -303,7 +315,7 @@ def read_all(log: Log, topic: str) -> Iterator[Record]:
 
 
 def print_table(console: Console, verdicts: Sequence[Verdict]) -> None:
-    """The three side by side."""
+    """Print a table that compares the three delivery modes."""
     table = Table(title="flights enriched, as they came out", title_justify="left")
     table.add_column("semantics")
     for column in ("killed", "came out", "lost", "expected", "duplicated", "expected"):
@@ -322,7 +334,7 @@ def print_table(console: Console, verdicts: Sequence[Verdict]) -> None:
 
 
 def report(verdicts: Sequence[Verdict], flights: int, console: Console) -> int:
-    """Print the table, what differs, and the last line; return the exit code."""
+    """Print the table, any mismatches and a summary line, and return the exit code."""
     print_table(console, verdicts)
     problems = [problem for each in verdicts for problem in each.problems()]
     for problem in problems[:PROBLEMS_SHOWN]:
@@ -334,7 +346,7 @@ def report(verdicts: Sequence[Verdict], flights: int, console: Console) -> int:
 
 
 def run(data_dir: Path, flights: int | None, seconds: float, deaths: int, console: Console) -> int:
-    """The whole demo on one directory; 0 if everything is as it has to be, 1 if anything is not."""
+    """Run the whole demo in one data directory. Return 0 if all checks pass, and 1 otherwise."""
     console.print("reading the flights")
     table = read_flights().iloc[:flights]
     records = to_records(table)
@@ -371,7 +383,7 @@ def run(data_dir: Path, flights: int | None, seconds: float, deaths: int, consol
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Parse the command line and run; the exit code."""
+    """Parse the command line, run the example, and return the exit code."""
     parser = argparse.ArgumentParser(description="Three delivery semantics side by side, under fire.")
     parser.add_argument("--flights", type=int, metavar="N", help="only the first N flights (all: 336,776)")
     parser.add_argument("--seconds", type=float, default=60.0, metavar="S", help="of random kills (60)")
@@ -383,7 +395,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         with (
             tempfile.TemporaryDirectory(prefix="raftlog-exactly-once-") as directory,
             open(os.devnull, "w") as nowhere,
-            contextlib.redirect_stdout(nowhere),  # Ray has a paragraph there for each worker that dies
+            # Ray prints a paragraph to stdout for each worker that dies.
+            contextlib.redirect_stdout(nowhere),
         ):
             try:
                 return run(Path(directory), options.flights, options.seconds, options.deaths, console)

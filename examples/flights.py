@@ -1,15 +1,15 @@
-"""Every flight out of New York in 2013 through a replicated topic, with a leader killed half way.
+"""Sends every 2013 flight out of New York through a replicated topic, and kills a leader halfway through.
 
-Three brokers on a Ray of its own; topic ``flights`` with six partitions, three replicas each. The driver
-produces all 336,776 flights as JSON, keyed by tail number, with the real time of departure as timestamp. Two
-consumer actors add up delays per carrier meanwhile. Half way the broker that leads partition 0 is killed; the
-metadata actor brings it back.
+The demo starts its own Ray cluster with three brokers. The topic ``flights`` has six partitions with three
+replicas each. The driver produces all 336,776 flights as JSON, keyed by tail number and timestamped with the
+actual departure time. Meanwhile, two consumer actors sum up the delays per carrier. Halfway through, the
+broker that leads partition 0 is killed, and the metadata actor restarts it.
 
-Then the accounts: carriers against pandas on the same data; every record read back from offset 0 by fresh
-consumers and compared, byte by byte, with what was sent; replicas compared with one another by their bytes on
-disk. The exit code is 0 only if all of it agrees.
+Three checks follow. The carrier totals are compared with what pandas computes from the same data. Fresh
+consumers read every record back from offset 0 and compare it, byte by byte, with what was sent. Finally, the
+replicas' bytes on disk are compared with one another. The exit code is 0 only if everything matches.
 
-    python examples/flights.py [--data-dir D]  # keep the log in D; a second run proves that it is there
+    python examples/flights.py [--data-dir D]  # keep the log in D; a second run verifies that it survived
 """
 
 from __future__ import annotations
@@ -62,13 +62,13 @@ TOPIC = "flights"
 PARTITIONS = 6
 BROKERS = 3
 CONSUMERS = 2
-SLICE = 2_000  # flights sent between two looks at the progress bar
-RECOVERY_S = 60.0  # a broker that is not back by then is a failure
+SLICE = 2_000  # flights sent between updates of the progress bars
+RECOVERY_S = 60.0  # the demo fails if the killed broker has not recovered by then
 PROBLEMS_SHOWN = 10
 
 
 class DelaysByCarrier:
-    """Adds up delays per carrier while flights come in."""
+    """A consumer actor that sums up delays per carrier as flights arrive."""
 
     def __init__(self, log: Log, partitions: list[int]) -> None:
         self._log = log
@@ -77,15 +77,15 @@ class DelaysByCarrier:
         self._end: int | None = None
 
     def count(self) -> int:
-        """Records consumed so far."""
+        """Return the number of records consumed so far."""
         return self._count
 
     def finish(self, end: int) -> None:
-        """Stop once this many records are consumed."""
+        """Make :meth:`run` return once ``end`` records have been consumed."""
         self._end = end
 
     def run(self) -> dict[str, CarrierTotals]:
-        """Consume until :meth:`finish` says that this was all; return the totals."""
+        """Consume records until the count given to :meth:`finish` is reached, and return the totals."""
         totals: dict[str, CarrierTotals] = {}
         decode = msgspec.json.Decoder(Flight).decode
         with self._log.consumer(assign=[(TOPIC, partition) for partition in self._partitions]) as consumer:
@@ -98,10 +98,10 @@ class DelaysByCarrier:
 
 
 class Failover:
-    """The time from the kill to the next acknowledged write on partition 0.
+    """Kills the leader of partition 0, and measures the time until the partition's next acknowledged write.
 
     Args:
-        say: prints a line.
+        say: prints a line of output.
     """
 
     def __init__(self, say: Callable[[str], None]) -> None:
@@ -111,7 +111,7 @@ class Failover:
         self._told = False
 
     def kill_leader(self, log: Log) -> None:
-        """Kill the broker that leads partition 0; return once its process is gone."""
+        """Kill the broker that leads partition 0, and wait until its process has exited."""
         leader = log.describe_topic(TOPIC).partitions[0].leader
         assert leader is not None, "partition 0 has no leader to kill"
         pid = next(broker.pid for broker in log.describe_cluster().brokers if broker.id == leader)
@@ -122,7 +122,9 @@ class Failover:
         self._say(f"killed broker {leader} (process {pid}), which led partition 0")
 
     def watch(self, delivery: raftlog.Delivery) -> None:
-        """Watch a record sent once the process was gone: its acknowledgement cannot be the dead leader's."""
+        """Time the acknowledgement of a record sent after the leader died, which can only come from the new
+        leader.
+        """
         if self._killed_at is not None and self.ms is None:
             delivery.add_done_callback(self._done)
 
@@ -133,14 +135,14 @@ class Failover:
             self.ms = (now - self._killed_at) * 1_000
 
     def tell(self) -> None:
-        """Say, once, how long it took."""
+        """Print the failover time once it is known. Later calls do nothing."""
         if self.ms is not None and not self._told:
             self._told = True
             self._say(f"partition 0 acknowledged its next write {self.ms:.0f} ms after the kill")
 
 
 def runs(pid: int) -> bool:
-    """Whether the process runs (one that ended and was not waited for yet does not)."""
+    """Return whether the process is running. A zombie process does not count."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except FileNotFoundError:
@@ -148,7 +150,7 @@ def runs(pid: int) -> bool:
 
 
 def wait_until(condition: Callable[[], bool], what: str, timeout: float = RECOVERY_S) -> None:
-    """Look again every 5 ms; TimeoutError if it does not come true."""
+    """Poll ``condition`` every 5 ms until it is true, or raise TimeoutError."""
     deadline = time.monotonic() + timeout
     while not condition():
         if time.monotonic() > deadline:
@@ -157,7 +159,7 @@ def wait_until(condition: Callable[[], bool], what: str, timeout: float = RECOVE
 
 
 def is_level(log: Log) -> bool:
-    """Whether every broker is alive and every replica holds everything."""
+    """Return whether every broker is alive and every replica has caught up."""
     brokers = log.describe_cluster().brokers
     partitions = log.describe_topic(TOPIC).partitions
     return all(broker.state == "alive" for broker in brokers) and all(
@@ -166,7 +168,7 @@ def is_level(log: Log) -> bool:
 
 
 class Bars:
-    """The progress bars: sent, acknowledged, consumed."""
+    """The progress bars for records sent, acknowledged and consumed."""
 
     def __init__(self, progress: Progress, total: int) -> None:
         self.say = progress.console.print
@@ -176,14 +178,14 @@ class Bars:
         }
 
     def show(self, **completed: int) -> None:
-        """Move the named bars."""
+        """Update the named bars."""
         for name, count in completed.items():
             self._progress.update(self._tasks[name], completed=count)
 
 
 @dataclass
 class Outcome:
-    """What the streaming half of the demo leaves to be checked."""
+    """The results of the streaming phase, which are verified afterwards."""
 
     places: list[Place | None]
     totals: dict[str, CarrierTotals]
@@ -191,7 +193,9 @@ class Outcome:
 
 
 def stream(log: Log, records: Sequence[Sent], bars: Bars) -> Outcome:
-    """Produce everything while two actors consume; kill a leader half way and wait until it is back."""
+    """Produce all records while two actors consume them. Kill a leader halfway through, and wait until it has
+    recovered.
+    """
     consumer = ray.remote(DelaysByCarrier).options(num_cpus=0, max_concurrency=2)
     actors: list[Any] = [consumer.remote(log, share(i)) for i in range(CONSUMERS)]
     running = [actor.run.remote() for actor in actors]
@@ -218,7 +222,7 @@ def stream(log: Log, records: Sequence[Sent], bars: Bars) -> Outcome:
 
 
 def share(consumer: int) -> list[int]:
-    """The partitions that a consumer actor reads."""
+    """Return the partitions assigned to a consumer actor."""
     return list(range(consumer, PARTITIONS, CONSUMERS))
 
 
@@ -230,7 +234,7 @@ def produce(
     bars: Bars,
     consumed: Callable[[], int],
 ) -> list[raftlog.Delivery]:
-    """Send all records; half way, kill the leader of partition 0."""
+    """Send all records, and kill the leader of partition 0 halfway through."""
     deliveries: list[raftlog.Delivery] = []
     acknowledged = 0
     half = len(records) // 2
@@ -249,7 +253,9 @@ def produce(
 
 
 def place_of(delivery: raftlog.Delivery) -> Place | None:
-    """Where the record is, once acknowledged; None if it was not."""
+    """Wait for a record's acknowledgement, and return its partition and offset, or None if the write
+    failed.
+    """
     try:
         meta = delivery.result()
     except RaftlogError as error:
@@ -259,7 +265,7 @@ def place_of(delivery: raftlog.Delivery) -> Place | None:
 
 
 def read_back(log: Log) -> Iterator[Record]:
-    """Everything in the topic from offset 0 on, partition by partition, each by a consumer of its own."""
+    """Yield all records in the topic, reading each partition from offset 0 with a new consumer."""
     for partition in range(PARTITIONS):
         with log.consumer(assign=[(TOPIC, partition)], auto_offset_reset="none") as consumer:
             consumer.seek((TOPIC, partition), 0)
@@ -267,7 +273,9 @@ def read_back(log: Log) -> Iterator[Record]:
 
 
 def prove_earlier_run(log: Log, receipt: Path, records: Sequence[Sent], console: Console) -> list[str]:
-    """If the directory holds an earlier run's log, compare it with the data; then make room for this run."""
+    """Verify the log left by an earlier run, if there is one, then delete its topic. Return any problems
+    found.
+    """
     if TOPIC not in log.topics():
         return [f"{receipt} tells of an earlier run, but its topic is gone"] if receipt.exists() else []
     if receipt.exists():
@@ -287,10 +295,11 @@ def prove_earlier_run(log: Log, receipt: Path, records: Sequence[Sent], console:
 
 
 def verify_brokers(data_dir: Path) -> dict[str, VerifyReport]:
-    """Check every byte of every broker's directory, and digest the replicas in it. The cluster is stopped.
+    """Verify every byte in each stopped broker's directory, and compute a digest of each replica.
 
-    A broker that stopped a moment before the others lacks the (empty) entry with which the next leader began.
-    Then digests are taken again, over what all have: that no record is missing from it, check_replicas sees.
+    A broker that stopped just before the others lacks the empty entry that the next leader appended. In that
+    case the digests are recomputed over the entries that all replicas share. ``check_replicas`` still detects
+    any missing record.
     """
     folders = sorted(identity.parent for identity in data_dir.rglob("IDENTITY"))
 
@@ -309,7 +318,7 @@ def verify_brokers(data_dir: Path) -> dict[str, VerifyReport]:
 def print_carriers(
     console: Console, totals: dict[str, CarrierTotals], by_pandas: dict[str, CarrierTotals]
 ) -> None:
-    """The table of carriers, and whether pandas agrees with each line."""
+    """Print the delays per carrier, and whether each row matches the totals from pandas."""
     rows = Table(title="delays by carrier, as the consumer actors added them up", title_justify="left")
     for column in ("carrier", "flights", "never left", "mean delay leaving", "arriving", "pandas"):
         rows.add_column(column, justify="left" if column in ("carrier", "pandas") else "right")
@@ -326,7 +335,7 @@ def print_carriers(
 
 
 def run(directory: Path, flights: int | None, console: Console) -> int:
-    """The whole demo on one directory; 0 if everything agrees, 1 if anything does not."""
+    """Run the whole demo in one directory. Return 0 if all checks pass, and 1 otherwise."""
     console.print("reading the flights")
     table = read_flights().iloc[:flights]
     records = to_records(table)
@@ -359,7 +368,7 @@ def run(directory: Path, flights: int | None, console: Console) -> int:
 
 
 def report(accounts: Accounts, others: Sequence[str], failover_ms: float, console: Console) -> int:
-    """Print what differs, in the accounts and among ``others``, then the last line; return the exit code."""
+    """Print the problems from ``accounts`` and ``others`` and a summary line, and return the exit code."""
     problems = [*accounts.problems, *others]
     for problem in problems[:PROBLEMS_SHOWN]:
         console.print(problem, style="red", markup=False)
@@ -370,7 +379,7 @@ def report(accounts: Accounts, others: Sequence[str], failover_ms: float, consol
 
 
 def start_ray() -> None:
-    """A Ray of our own on this machine, and quiet."""
+    """Start a private Ray cluster on this machine, with minimal logging."""
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     ray.init(
         address="local", num_cpus=4, include_dashboard=False, logging_level=logging.ERROR, log_to_driver=False
@@ -378,7 +387,7 @@ def start_ray() -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Parse the command line and run; the exit code."""
+    """Parse the command line, run the demo, and return the exit code."""
     parser = argparse.ArgumentParser(
         description="Flights through a replicated topic, with a leader killed half way."
     )

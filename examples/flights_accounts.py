@@ -1,4 +1,7 @@
-"""What the demo counts and compares: pure functions, so that a test can show that each of them can fail."""
+"""The totals and consistency checks of the flights demo.
+
+These are pure functions, so that tests can show that each check is able to fail.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Flight:
-    """The value of a record, as JSON. ``row`` is the flight's number in the data set: no two are alike."""
+    """A flight, stored as the JSON value of a record. ``row`` is its unique row number in the data set."""
 
     row: int
     carrier: str
@@ -29,12 +32,12 @@ class Flight:
     dest: str
     distance: int
     scheduled: str
-    dep_delay: int | None  # minutes; None: it never left
+    dep_delay: int | None  # in minutes, or None if the flight never departed
     arr_delay: int | None
 
 
 class Sent(NamedTuple):
-    """What one record must be when it is read again."""
+    """The key, value and timestamp of a record as it was sent, to compare with what is read back."""
 
     key: bytes | None
     value: bytes
@@ -43,7 +46,7 @@ class Sent(NamedTuple):
 
 @dataclass
 class CarrierTotals:
-    """Delays of one carrier, in minutes; integers, so that sums agree exactly in any order."""
+    """One carrier's flight counts and total delays in minutes. Integers make the sums exact in any order."""
 
     flights: int = 0
     departed: int = 0
@@ -53,7 +56,7 @@ class CarrierTotals:
 
 
 def add(totals: dict[str, CarrierTotals], flight: Flight) -> None:
-    """Count one flight."""
+    """Add one flight to its carrier's totals."""
     carrier = totals.get(flight.carrier)
     if carrier is None:
         carrier = totals[flight.carrier] = CarrierTotals()
@@ -67,7 +70,7 @@ def add(totals: dict[str, CarrierTotals], flight: Flight) -> None:
 
 
 def merged(parts: Iterable[dict[str, CarrierTotals]]) -> dict[str, CarrierTotals]:
-    """The sum of several totals."""
+    """Return the sum of several per-carrier totals."""
     whole: dict[str, CarrierTotals] = {}
     for part in parts:
         for name, more in part.items():
@@ -77,11 +80,11 @@ def merged(parts: Iterable[dict[str, CarrierTotals]]) -> dict[str, CarrierTotals
     return whole
 
 
-# -- what was read back against what was sent
+# -- comparing the records read back with those sent
 
 
 class Place(NamedTuple):
-    """Where the acknowledgement said that a record is."""
+    """The partition and offset of a record, according to its acknowledgement."""
 
     partition: int
     offset: int
@@ -93,7 +96,9 @@ class _RowOnly(msgspec.Struct):
 
 @dataclass
 class Accounts:
-    """What was read back against what was sent. ``problems`` holds a sentence for each difference."""
+    """The result of comparing the records read back with those sent. ``problems`` describes each
+    difference.
+    """
 
     acknowledged: int = 0
     consumed: int = 0
@@ -102,7 +107,7 @@ class Accounts:
     problems: list[str] = field(default_factory=list)
 
     def summary(self, failover_ms: float) -> str:
-        """The last line of the demo."""
+        """Return the summary line that the demo prints last."""
         return (
             f"{self.acknowledged} acknowledged, {self.consumed} consumed, {self.lost} lost, "
             f"{self.duplicated} duplicated, failover {failover_ms:.0f} ms"
@@ -112,17 +117,19 @@ class Accounts:
 def check_records(
     sent: Sequence[Sent], acknowledged: Sequence[Place | None] | None, records: Iterable[Record]
 ) -> Accounts:
-    """Compare records read back with what was sent, by the row id in each value.
+    """Compare the records read back with those sent, matching them by the row id in each value.
 
     Args:
-        sent: by row id, what was sent.
-        acknowledged: by row id, the place in its acknowledgement (None: none came). None altogether: it is no
-            longer known, so every row must be there, anywhere.
-        records: everything that the topic holds, in any order of partitions.
+        sent: the records that were sent, indexed by row id.
+        acknowledged: each record's acknowledged position, indexed by row id, with None for an unacknowledged
+            record. If the whole argument is None, the positions are unknown, and every row must be present
+            somewhere.
+        records: all records in the topic, with partitions in any order.
 
     Returns:
-        Accounts; ``problems`` is empty only if each acknowledged record is there exactly once, where its
-        acknowledgement said, with the key, value and timestamp that were sent, and nothing else is.
+        The comparison. Its ``problems`` list is empty only if each record was acknowledged and appears
+        exactly once, at the acknowledged position and with the original key, value and timestamp, and there
+        are no other records.
     """
     accounts = Accounts()
     accounts.acknowledged = (
@@ -165,7 +172,7 @@ def _where(record: Record) -> str:
 
 
 def check_totals(found: dict[str, CarrierTotals], by_pandas: dict[str, CarrierTotals]) -> list[str]:
-    """A sentence for each carrier whose totals differ."""
+    """Return a message for each carrier whose totals differ from those computed by pandas."""
     return [
         f"carrier {name}: the consumers say {found.get(name)}, pandas says {by_pandas.get(name)}"
         for name in sorted(found.keys() | by_pandas.keys())
@@ -176,13 +183,13 @@ def check_totals(found: dict[str, CarrierTotals], by_pandas: dict[str, CarrierTo
 def check_replicas(
     reports: dict[str, VerifyReport], topic: str, partitions: int, replication: int
 ) -> list[str]:
-    """A sentence for each partition whose replicas do not all hold the same bytes, and each damaged file.
+    """Return a message for each damaged file, and for each partition whose replicas are not byte-identical.
 
     Args:
-        reports: by the name of a broker's directory, what verify found in it.
-        topic: whose partitions are compared.
-        partitions: how many it has.
-        replication: how many replicas there must be of each.
+        reports: the verification report for each broker, by directory name.
+        topic: the topic whose partitions are compared.
+        partitions: the topic's number of partitions.
+        replication: the expected number of replicas per partition.
     """
     problems = [f"{name}: {problem}" for name, report in reports.items() for problem in report.problems]
     for partition in range(partitions):

@@ -1,5 +1,7 @@
-"""What becomes of a flight when it is enriched, and the accounts of what was lost or doubled on the way. Pure
-functions, so that a test can show that each of them can fail; and no pandas, which workers need not load.
+"""Enriches flights, and checks the output for lost or duplicated records.
+
+These are pure functions, so that tests can show that each check is able to fail. The module avoids pandas, so
+that workers need not load it.
 """
 
 from __future__ import annotations
@@ -21,25 +23,25 @@ LATE_MINUTES: Final = 15
 
 
 class Enriched(msgspec.Struct):
-    """The value of a record that was enriched, as JSON."""
+    """An enriched flight, stored as the JSON value of an output record."""
 
     row: int
     airline: str
     flight: str
     route: str
     destination: str | None
-    """The airport's name, where the data set has it."""
+    """The destination airport's name, or None if the data set lacks it."""
     distance_km: int
     outcome: str
-    """"cancelled", "diverted", "late" or "on time"."""
+    """One of "cancelled", "diverted", "late" or "on time"."""
 
 
 class Enricher:
-    """Enriches one record. It is called with the same record more than once where a worker died over it.
+    """Enriches one flight record. If a worker dies, this may be called again with the same record.
 
     Args:
-        airlines: name by code.
-        airports: name by code.
+        airlines: maps airline codes to names.
+        airports: maps airport codes to names.
     """
 
     def __init__(self, airlines: Mapping[str, str], airports: Mapping[str, str]) -> None:
@@ -47,11 +49,11 @@ class Enricher:
         self._airports = dict(airports)
 
     def __call__(self, record: Record) -> bytes:
-        """The value that is written for it."""
+        """Return the enriched value to write for this record."""
         return self.enrich(record.value or b"")
 
     def enrich(self, value: bytes) -> bytes:
-        """The same, of a record's value."""
+        """Convert a flight's JSON value to the enriched JSON value."""
         flight = msgspec.json.decode(value, type=Flight)
         return msgspec.json.encode(
             Enriched(
@@ -74,7 +76,7 @@ def _outcome(dep_delay: int | None, arr_delay: int | None) -> str:
     return "late" if arr_delay >= LATE_MINUTES else "on time"
 
 
-# -- the accounts
+# -- verification
 
 
 class _RowOnly(msgspec.Struct):
@@ -83,26 +85,30 @@ class _RowOnly(msgspec.Struct):
 
 @dataclass
 class Tally:
-    """What came out against what had to. ``problems`` holds a sentence for each record that is wrong in
-    itself; ``lost`` and ``repeated`` hold rows: whether those are as they should be, depends on the mode."""
+    """The result of comparing the actual output with the expected output.
+
+    ``problems`` describes each invalid record. ``lost`` and ``repeated`` count rows, which may or may not be
+    acceptable depending on the delivery mode.
+    """
 
     records: int = 0
     lost: Counter[int] = field(default_factory=Counter)
     repeated: Counter[int] = field(default_factory=Counter)
-    """Row -> how often it is there beyond the first time."""
+    """The number of extra copies of each duplicated row."""
     problems: list[str] = field(default_factory=list)
 
 
 def compare(
     expected: Sequence[bytes], keys: Sequence[bytes | None], records: Iterable[Record], in_order: bool
 ) -> Tally:
-    """Compare records with what was expected, by the row id in each value.
+    """Compare records with the expected output, matching them by the row id in each value.
 
     Args:
-        expected: by row, the value.
-        keys: by row, the key.
-        records: everything that the topic holds; in order within each partition.
-        in_order: rows with a key must ascend in each partition, as they did where they came from.
+        expected: the expected values, indexed by row.
+        keys: the expected keys, indexed by row.
+        records: all records in the topic, in offset order within each partition.
+        in_order: whether keyed rows must be in ascending order within each partition, as they were in the
+            source.
     """
     tally = Tally()
     seen = Counter[int]()
@@ -132,7 +138,7 @@ def compare(
 
 @dataclass
 class Verdict:
-    """One mode's line in the table, and what is wrong with it."""
+    """The actual and expected losses and duplicates of one delivery mode, shown as one row of the table."""
 
     semantics: str
     deaths: int
@@ -140,20 +146,20 @@ class Verdict:
     expected_lost: Counter[int]
     expected_repeated: Counter[int]
     others: list[str] = field(default_factory=list)
-    """What else went wrong, a sentence each."""
+    """Messages that describe any other problems."""
 
     @property
     def lost(self) -> int:
-        """Records that never came out."""
+        """The number of records missing from the output."""
         return self.tally.lost.total()
 
     @property
     def repeated(self) -> int:
-        """Records that came out beyond the first time."""
+        """The number of duplicate records in the output."""
         return self.tally.repeated.total()
 
     def problems(self) -> list[str]:
-        """A sentence for each thing that is not as it has to be; none if all is well."""
+        """Return a message for each unexpected result, or an empty list if all is well."""
         problems = [*self.others, *self.tally.problems]
         for what, found, expected in (
             ("lost", self.tally.lost, self.expected_lost),
@@ -166,5 +172,5 @@ class Verdict:
         return [f"{self.semantics}: {problem}" for problem in problems]
 
     def summary(self) -> str:
-        """Its part of the last line."""
+        """Return this mode's part of the final summary line."""
         return f"{self.semantics}: {self.lost} lost, {self.repeated} duplicated, {self.deaths} killed"

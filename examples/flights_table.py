@@ -1,12 +1,12 @@
-"""Flights go through a topic into an Iceberg table, while everything is killed that takes part.
+"""Streams flights through a topic into an Iceberg table, while killing every kind of process involved.
 
-Three brokers on a Ray of their own, and a topic with 336,776 flights, six times. A pipeline in a process of
-its own streams them into a table, whose catalog is SQLite and whose files are on disk. Twenty times a worker,
-the pipeline or a broker is killed, at random instants all along the way. The pipeline is started again, and
-goes on where the table is.
+The example starts its own Ray cluster with three brokers, and fills a topic with six copies of 336,776
+flights. A pipeline in a separate process streams them into a table with a SQLite catalog and local files. A
+worker, the pipeline or a broker is killed twenty times, at random moments throughout the run. The pipeline is
+restarted and resumes from the position stored in the table.
 
-Then each record must be in the table once, and the delays of each carrier as pandas adds them up. The exit
-code is 0 only if they are.
+Afterwards each record must be in the table exactly once, and each carrier's delays must match the totals from
+pandas. The exit code is 0 only if both checks pass.
 
     python examples/flights_table.py [--repeat N] [--kills N]
 """
@@ -52,12 +52,12 @@ TABLE: Final = "air.flights"
 GROUP: Final = "lake"
 PARTITIONS: Final = 6
 BATCHES: Final = 12
-"""Snapshots that the table gets, if nothing fails."""
+"""The number of snapshots that the table gets if nothing fails."""
 KINDS: Final = ("worker", "pipeline", "worker", "broker")
 PAUSE_MAX_S: Final = 1.0
-"""Up to so long after its turn somebody is killed."""
+"""Maximum random delay before each kill."""
 PATIENCE_S: Final = 180.0
-"""What does not move for this long is stuck."""
+"""The example fails if it makes no progress for this long."""
 COLUMNS: Final = pa.schema(
     {"carrier": pa.string(), "dep_delay": pa.int64(), "arr_delay": pa.int64(), "distance": pa.int64()}
 )
@@ -67,10 +67,10 @@ COLUMNS: Final = pa.schema(
 
 
 class Parse:
-    """Turns records into rows.
+    """Converts records to table rows.
 
     Args:
-        order: a file by which one worker is asked to die.
+        order: a file whose presence tells one worker to delete it and then kill itself.
     """
 
     def __init__(self, order: Path) -> None:
@@ -92,7 +92,7 @@ class Parse:
 
 
 def run_pipeline(folder: Path, rows_max: int) -> None:
-    """Stream the topic into the table, up to its end."""
+    """Stream the topic into the table until the end of the topic is reached."""
     log = raftlog.connect(CLUSTER)
     catalog, parse = catalog_in(folder), Parse(folder / "die")
     for flights in raftlog.stream(TOPIC, group=GROUP, max_rows=rows_max, until="end", log=log):
@@ -102,7 +102,7 @@ def run_pipeline(folder: Path, rows_max: int) -> None:
 
 
 def catalog_in(folder: Path) -> Catalog:
-    """The catalog, with the table."""
+    """Open the Iceberg catalog in this folder, and create the table if it does not exist."""
     catalog = load_catalog("demo", uri=f"sqlite:///{folder}/catalog.db", warehouse=str(folder))
     catalog.create_namespace_if_not_exists("air")
     columns = [*COLUMNS, pa.field("partition", pa.int32()), pa.field("offset", pa.int64())]
@@ -110,16 +110,16 @@ def catalog_in(folder: Path) -> Catalog:
     return catalog
 
 
-# -- what kills it
+# -- fault injection
 
 
 class Chaos:
-    """Keeps the pipeline running, and kills what takes part in it.
+    """Kills workers, brokers and the pipeline process, and restarts the pipeline.
 
     Args:
-        log: of the cluster.
-        command: runs the pipeline.
-        folder: where a worker finds its order to die.
+        log: a Log connected to the cluster.
+        command: the command line that runs the pipeline.
+        folder: where to create the file that tells a worker to die.
     """
 
     def __init__(self, log: Log, command: list[str], folder: Path) -> None:
@@ -131,11 +131,11 @@ class Chaos:
         self._pipeline = subprocess.Popen(command)
 
     def run(self, records: int, kills: int, console: Console) -> None:
-        """Kill so many, evenly over the records; returns when the pipeline is through.
+        """Perform ``kills`` kills, spread evenly over the records, and return when the pipeline has finished.
 
         Raises:
-            TimeoutError: nothing moves any more.
-            subprocess.CalledProcessError: the pipeline has ended with an error.
+            TimeoutError: the pipeline has stopped making progress.
+            subprocess.CalledProcessError: the pipeline exited with an error.
         """
         for number in range(kills):
             self._wait_for(records * number // (kills + 1))
@@ -149,15 +149,15 @@ class Chaos:
             raise subprocess.CalledProcessError(code, self._command)
 
     def stop(self) -> None:
-        """End the pipeline, if it still runs."""
+        """Kill the pipeline process if it is still running."""
         self._pipeline.kill()
         self._pipeline.wait()
 
     def _done(self) -> int:
-        """How far the group is, which follows the table."""
+        """Return the number of records that the group has committed, which tracks the table's contents."""
         try:
             return sum(each.committed or 0 for each in self._log.describe_group(GROUP).offsets)
-        except RaftlogError:  # there is no such group yet, or nobody answers just now
+        except RaftlogError:  # the group does not exist yet, or no broker is responding
             return 0
 
     def _wait_for(self, records: int) -> None:
@@ -187,7 +187,7 @@ class Chaos:
             ray.kill(broker_actor(CLUSTER, self._random.choice(brokers)))
 
     def _alive(self) -> list[int]:
-        """Wait until every broker is there, for without a majority nothing moves."""
+        """Wait until all brokers are alive, so that the next kill leaves a majority, and return their ids."""
         deadline = time.monotonic() + PATIENCE_S
         while time.monotonic() < deadline:
             try:
@@ -200,11 +200,11 @@ class Chaos:
         raise TimeoutError("a broker does not come back")
 
 
-# -- the accounts
+# -- verification
 
 
 def send(log: Log, flights: pd.DataFrame, repeat: int) -> int:
-    """Write all flights to the topic, so many times. Returns the number of records."""
+    """Write ``repeat`` copies of all flights to the topic, and return the number of records."""
     log.create_topic(TOPIC, partitions=PARTITIONS)
     keys, values, _ = zip(*to_records(flights), strict=True)
     with log.producer() as producer:
@@ -214,7 +214,7 @@ def send(log: Log, flights: pd.DataFrame, repeat: int) -> int:
 
 
 def problems_of(rows: pa.Table, flights: pd.DataFrame, repeat: int) -> list[str]:
-    """What is wrong in the table."""
+    """Return a message for each way in which the table differs from the expected contents."""
     found = []
     expected = repeat * len(flights)
     records = rows.select(["partition", "offset"]).group_by(["partition", "offset"]).aggregate([])
@@ -244,7 +244,7 @@ def problems_of(rows: pa.Table, flights: pd.DataFrame, repeat: int) -> list[str]
 
 
 def demonstrate(folder: Path, repeat: int, kills: int, console: Console) -> int:
-    """Everything; returns the exit code."""
+    """Run the whole example, and return the exit code."""
     lake = folder / "lake"
     lake.mkdir()
     catalog = catalog_in(lake)
@@ -276,7 +276,7 @@ def demonstrate(folder: Path, repeat: int, kills: int, console: Console) -> int:
 
 
 def main() -> int:
-    """Parse the command line and run; the exit code."""
+    """Parse the command line, run the example, and return the exit code."""
     parser = argparse.ArgumentParser(description="Flights into an Iceberg table, while everything is killed.")
     parser.add_argument("--repeat", type=int, default=6, help="how often each of the 336,776 flights is sent")
     parser.add_argument("--kills", type=int, default=20)
@@ -288,7 +288,7 @@ def main() -> int:
         ray.init(options.address, log_to_driver=False, logging_level=logging.ERROR)
         ray.data.DataContext.get_current().enable_progress_bars = False
         logging.getLogger("ray.data").setLevel(logging.ERROR)
-        with contextlib.suppress(KeyboardInterrupt):  # which the other process gets too
+        with contextlib.suppress(KeyboardInterrupt):  # the parent process receives the interrupt too
             run_pipeline(options.pipeline, options.rows)
         return 0
     console = Console(highlight=False, width=None if sys.stdout.isatty() else 110)

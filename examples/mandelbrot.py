@@ -1,8 +1,9 @@
-"""A picture of the Mandelbrot set, drawn by workers that take its tiles from a queue.
+"""Draws the Mandelbrot set with workers that take its tiles from a queue.
 
-A tile near the set takes a thousand times as long as one far from it, so it would not do to give each worker
-the same number. One of the workers is killed amid its tile, and another one draws that a second later. The
-picture is put together from the results; the exit code is 0 only if each point is as it is without any queue.
+A tile near the set takes a thousand times longer than a distant one, so giving each worker the same number of
+tiles would balance the load badly. One worker is killed in the middle of a tile, and another draws that tile
+a second later. The picture is assembled from the task results. The exit code is 0 only if every point matches
+a direct computation.
 
     python examples/mandelbrot.py [--workers N]
 """
@@ -36,16 +37,18 @@ CLUSTER = "mandelbrot-demo"
 QUEUE = "tiles"
 COLUMNS, ROWS = 8, 6
 WIDTH, HEIGHT = 12, 5
-"""So many tiles, and the points of each."""
+"""The picture has COLUMNS by ROWS tiles, each of WIDTH by HEIGHT points."""
 STEPS = 20_000
 DEADLY = 20
-"""The worker that first gets this tile is killed."""
+"""The first worker that receives this tile is killed."""
 SHADES = "@ .:-=+*#"
-"""The first one is the set, and the others are nearer and nearer to it."""
+"""The first character draws points inside the set. The others draw points increasingly close to it."""
 
 
 def draw(tile: int) -> npt.NDArray[np.int32]:
-    """After how many steps each point of a tile is far away; 0: it is in the set."""
+    """Return the number of iterations after which each point of a tile escapes, or 0 for points in the
+    set.
+    """
     row, column = divmod(tile, COLUMNS)
     x = np.linspace(-2.1, 0.8, COLUMNS * WIDTH)[column * WIDTH :][:WIDTH]
     y = np.linspace(-1.2, 1.2, ROWS * HEIGHT)[row * HEIGHT :][:HEIGHT]
@@ -62,7 +65,7 @@ def draw(tile: int) -> npt.NDArray[np.int32]:
 
 
 def work(log: Log) -> None:
-    """Draw tile after tile, until killed."""
+    """Draw tiles from the queue until this worker is killed."""
     for task in log.queue(QUEUE, serde=raftlog.serde.json):
         with task:
             if task.value == DEADLY and task.attempt == 1:
@@ -78,7 +81,7 @@ def show(picture: npt.NDArray[np.int32], console: Console) -> None:
 
 
 def demonstrate(log: Log, workers: int, console: Console) -> int:
-    """Put the tiles, let workers draw them, and look at the picture; the exit code."""
+    """Enqueue the tiles, let the workers draw them, verify the picture, and return the exit code."""
     log.create_topic(QUEUE)
     worker: Any = ray.remote(num_cpus=0, max_retries=0)(work)
     running = [worker.remote(log) for _ in range(workers)]
@@ -101,7 +104,7 @@ def demonstrate(log: Log, workers: int, console: Console) -> int:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Parse the command line and run; the exit code."""
+    """Parse the command line, run the example, and return the exit code."""
     parser = argparse.ArgumentParser(description="A picture, drawn by the workers of a queue.")
     parser.add_argument("--workers", type=int, default=3, metavar="N")
     options = parser.parse_args(arguments)

@@ -1,11 +1,13 @@
-"""A Ray Data pipeline that is exactly once: flights from a topic, enriched, into another topic.
+"""An exactly-once Ray Data pipeline that reads flights from a topic, enriches them, and writes them to
+another topic.
 
-Three brokers on a Ray of its own. The pipeline reads where its group is, and commits the group's new position
-with its output, in one transaction. Amid the work one of Ray's workers is killed; Ray runs its task again.
-Then the pipeline is run once more, as after a crash or by a scheduler: there is nothing left for it to do.
+The example starts its own Ray cluster with three brokers. The pipeline reads from its group's committed
+offsets, and commits the new offsets together with its output in one transaction. One Ray worker is killed
+during the run, and Ray retries its task. The pipeline is then run a second time, as it would be after a crash
+or by a scheduler, and finds nothing left to do.
 
-What came out is read back and compared with what pandas makes of the same data, record by record. The exit
-code is 0 only if all of it agrees.
+The output is read back and compared, record by record, with what pandas computes from the same data. The exit
+code is 0 only if everything matches.
 
     python examples/pipeline.py [--flights N]
 """
@@ -44,11 +46,11 @@ PROBLEMS_SHOWN = 10
 
 
 class Enrich:
-    """What the pipeline does with a batch; kills its worker, once.
+    """Enriches a batch of records, and kills its own worker process the first time.
 
     Args:
-        enricher: makes the new value of a record.
-        death: a file that says that it has happened.
+        enricher: computes the new value of a record.
+        death: a marker file that records that a worker has already been killed.
     """
 
     def __init__(self, enricher: Enricher, death: Path) -> None:
@@ -56,7 +58,7 @@ class Enrich:
         self._death = death
 
     def replace_values(self, batch: dict[str, Any]) -> dict[str, Any]:
-        """Keys stay as they are."""
+        """Enrich the values of a batch, and leave its keys unchanged."""
         values = [self._enricher.enrich(value) for value in batch["value"]]
         if not self._death.exists():
             self._death.touch()
@@ -65,14 +67,14 @@ class Enrich:
 
 
 def send(log: Log, records: Sequence[Sent]) -> None:
-    """The flights into the source topic."""
+    """Write the flights to the source topic."""
     with log.producer() as producer:
         for key, value, stamp in records:
             producer.send(SOURCE, value, key=key, timestamp_ms=stamp)
 
 
 def run_pipeline(log: Log, enrich: Enrich) -> int:
-    """The whole pipeline; returns how many records it has processed."""
+    """Run the pipeline once, and return the number of records that it processed."""
     flights = raftlog.read_topic(SOURCE, group=GROUP, columns=["key", "value"], log=log)
     offsets = raftlog.offsets_of(flights)
     enriched = flights.map_batches(enrich.replace_values)
@@ -81,14 +83,14 @@ def run_pipeline(log: Log, enrich: Enrich) -> int:
 
 
 def read_back(log: Log, records: Sequence[Sent], expected: Sequence[bytes]) -> Tally:
-    """Compare what is in the target topic with what pandas has."""
+    """Compare the contents of the target topic with the output expected from pandas."""
     with log.consumer(TARGET) as consumer:
         found = consumer.records(until="end")
         return compare(expected, [record.key for record in records], found, in_order=True)
 
 
 def demonstrate(log: Log, directory: Path, flights: int | None, console: Console) -> int:
-    """Run it twice and look at the outcome; the exit code."""
+    """Run the pipeline twice, verify its output, and return the exit code."""
     table = read_flights().head(flights)
     records = to_records(table)
     for topic in (SOURCE, TARGET):
@@ -119,7 +121,7 @@ def demonstrate(log: Log, directory: Path, flights: int | None, console: Console
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Parse the command line and run; the exit code."""
+    """Parse the command line, run the example, and return the exit code."""
     parser = argparse.ArgumentParser(description="An exactly-once Ray Data pipeline from topic to topic.")
     parser.add_argument("--flights", type=int, metavar="N", help="only the first N flights (all: 336,776)")
     options = parser.parse_args(arguments)

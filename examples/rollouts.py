@@ -1,11 +1,12 @@
-"""Reinforcement learning's plumbing: actors that make rollouts and a learner that consumes them, by a topic.
+"""Reinforcement learning plumbing: actors produce rollouts, and a learner consumes them through a topic.
 
-Each actor writes tensors (observations of an episode, float32) as records: the bytes of the array, its shape
-and type in headers. The learner reads them in the order of each actor, and makes arrays of them without
-copying. Actors and learner know only the topic: either may be killed, started anew or multiplied, and another
-learner can read the same rollouts again.
+Each actor writes float32 tensors, the observations of one episode, as records. The value holds the array's
+bytes, and the headers hold its shape and dtype. The learner reads each actor's records in order, and wraps
+them in arrays without copying. Actors and learner know only the topic, so either side can be killed,
+restarted or scaled out, and another learner can reread the same rollouts.
 
-The learner adds up what it has got; the exit code is 0 only if that is what the actors have sent.
+The learner sums everything that it receives. The exit code is 0 only if that matches the sum that the actors
+sent.
 
     python examples/rollouts.py [--episodes N] [--actors N]
 """
@@ -37,11 +38,11 @@ CLUSTER = "rollouts-demo"
 TOPIC = "rollouts"
 BROKERS = 1
 STEPS, WIDTH = 500, 256
-"""An episode is so many observations of so many numbers: 512 KB."""
+"""An episode has STEPS observations of WIDTH numbers each, which is 512 KB."""
 
 
 class Actor:
-    """Makes episodes, each a tensor."""
+    """Generates episodes, and sends each as one tensor."""
 
     def __init__(self, log: Log, number: int) -> None:
         self._log = log
@@ -49,7 +50,7 @@ class Actor:
         self._random = np.random.default_rng(number)
 
     def roll_out(self, episodes: int) -> float:
-        """Send so many; returns the sum of all their numbers."""
+        """Send this many episodes, and return the sum of all their values."""
         total = 0.0
         with self._log.producer(compression="none") as producer:
             for _ in range(episodes):
@@ -66,7 +67,7 @@ class Learner:
         self._log = log
 
     def learn(self, episodes: int) -> tuple[float, int, float]:
-        """Read so many; returns the sum of their numbers, how many bytes they were, and the seconds taken."""
+        """Read this many episodes, and return (sum of their values, total bytes, seconds taken)."""
         total, size, seen = 0.0, 0, 0
         with self._log.consumer(TOPIC) as consumer:
             began = time.perf_counter()
@@ -80,19 +81,19 @@ class Learner:
 
 
 def describe(tensor: npt.NDArray[Any]) -> list[tuple[str, bytes | None]]:
-    """What the bytes alone do not say, as headers."""
+    """Return record headers with the tensor's dtype and shape."""
     return [("dtype", str(tensor.dtype).encode()), ("shape", ",".join(map(str, tensor.shape)).encode())]
 
 
 def tensor_of(record: Record) -> npt.NDArray[Any]:
-    """The tensor of a record; a view of its value, read-only."""
+    """Return a record's tensor, as a read-only view of its value."""
     headers = dict(record.headers)
     shape = [int(each) for each in (headers["shape"] or b"").split(b",")]
     return np.frombuffer(record.value, (headers["dtype"] or b"").decode()).reshape(shape)
 
 
 def demonstrate(log: Log, actors: int, episodes: int, console: Console) -> int:
-    """Actors and learner at once; the exit code."""
+    """Run the actors and the learner concurrently, and return the exit code."""
     log.create_topic(TOPIC, partitions=actors)
     actor: Any = ray.remote(num_cpus=0)(Actor)
     learner: Any = ray.remote(num_cpus=0)(Learner)
@@ -110,7 +111,7 @@ def demonstrate(log: Log, actors: int, episodes: int, console: Console) -> int:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Parse the command line and run; the exit code."""
+    """Parse the command line, run the example, and return the exit code."""
     parser = argparse.ArgumentParser(description="Tensors from actors to a learner, through a topic.")
     parser.add_argument("--episodes", type=int, default=200, metavar="N", help="of each actor")
     parser.add_argument("--actors", type=int, default=2, metavar="N")

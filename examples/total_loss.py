@@ -1,11 +1,13 @@
-"""All brokers are killed and all disks removed half way, and the sums are right.
+"""Kills all brokers and deletes all disks halfway through, and still ends with correct account balances.
 
-Three brokers on a Ray of their own, with an archive in a folder that stands for a bucket. The driver sends
-transfers between accounts, and two workers book each of them exactly once: a debit here, a credit there. Half
-way every process is killed, and the brokers' disks are gone. Two brokers in another Ray cluster go on from
-the archive. What was sent in the last seconds is lost, so the driver sends again from where the topic ends.
+The example starts its own Ray cluster with three brokers, and an archive in a folder that stands in for a
+bucket. The driver sends transfers between accounts, and two workers book each one exactly once, as a debit
+and a credit. Halfway through, every process is killed and the brokers' disks are deleted. Two brokers in a
+new Ray cluster then restore from the archive. Transfers from the last few seconds are lost, so the driver
+resends from the end of the restored topic.
 
-Then each transfer must be there once, with both of its bookings. The exit code is 0 only if it is.
+Afterwards each transfer must be present exactly once, with both of its bookings. The exit code is 0 only if
+that is the case.
 
     python examples/total_loss.py [--transfers N] [--losses N] [--archive s3://bucket/folder]
 """
@@ -44,14 +46,14 @@ PARTITIONS: Final = 4
 ACCOUNTS: Final = 100
 WORKERS: Final = 2
 AT_ONCE: Final = 50
-"""Transfers in a transaction of the driver."""
+"""The number of transfers that the driver sends per transaction."""
 SAVED_EVERY_MS: Final = 2_000
-"""Otherwise ten seconds, for which nobody wants to wait here."""
+"""The archive interval, shortened from the default of ten seconds to keep the example quick."""
 PATIENCE_S: Final = 180.0
 
 
 class Transfer(NamedTuple):
-    """Money that goes from one account to another."""
+    """A transfer of money from one account to another."""
 
     number: int
     debtor: int
@@ -68,12 +70,12 @@ class Booking(NamedTuple):
 
 
 def transfer(number: int) -> Transfer:
-    """The transfer of this number."""
+    """Generate the transfer with this number, deterministically."""
     return Transfer(number, number % ACCOUNTS, (number * 7 + 1) % ACCOUNTS, number % 997 + 1)
 
 
 def book(record: Record) -> list[raftlog.Output]:
-    """What a worker makes of a transfer."""
+    """Convert a transfer record to its debit and credit bookings."""
     made = msgspec.json.decode(record.value or b"", type=Transfer)
     bookings = (
         Booking(made.number, made.debtor, -made.amount),
@@ -83,7 +85,7 @@ def book(record: Record) -> list[raftlog.Output]:
 
 
 def read_all(log: Log, topic: str) -> list[bytes]:
-    """The values of all committed records."""
+    """Return the values of all committed records in a topic."""
     with log.consumer(topic) as consumer:
         return [record.value or b"" for record in consumer.records(until="end")]
 
@@ -102,7 +104,9 @@ def send(log: Log, end: int) -> None:
 
 
 def wait_for(count: Callable[[], int], wanted: int, what: str) -> None:
-    """Wait until there are so many. TimeoutError if the number stands still for PATIENCE_S before that."""
+    """Wait until ``count()`` reaches ``wanted``. Raise TimeoutError if it makes no progress for
+    PATIENCE_S.
+    """
     seen, deadline = -1, 0.0
     while (now := count()) < wanted:
         if now != seen:
@@ -124,7 +128,7 @@ def lose_everything(log: Log, data_dir: Path) -> None:
 
 
 def start(brokers: int, data_dir: Path, archive: str) -> Log:
-    """A Ray cluster, and brokers in it."""
+    """Start a new Ray cluster and the brokers, which restore from the archive if it has data."""
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     ray.init(
         address="local", num_cpus=4, include_dashboard=False, logging_level=logging.ERROR, log_to_driver=False
@@ -140,11 +144,12 @@ def start(brokers: int, data_dir: Path, archive: str) -> Log:
 
 
 def wait_until_saved(log: Log) -> None:
-    """Wait until the archive has all that was acknowledged by now."""
+    """Wait until the archive contains everything that has been acknowledged so far."""
     began, deadline = time.monotonic(), time.monotonic() + PATIENCE_S
     while True:
         unsaved_s = [each.unsaved_s for each in log.describe_cluster().brokers if each.unsaved_s is not None]
-        if min(unsaved_s, default=math.inf) + 1 < time.monotonic() - began:  # whole seconds
+        # add 1, because unsaved_s is in whole seconds
+        if min(unsaved_s, default=math.inf) + 1 < time.monotonic() - began:
             return
         if time.monotonic() > deadline:
             raise TimeoutError(f"the archive has nothing new for {PATIENCE_S:.0f} s")
@@ -152,7 +157,7 @@ def wait_until_saved(log: Log) -> None:
 
 
 def check(log: Log, count: int) -> list[str]:
-    """What is wrong with the accounts."""
+    """Verify the transfers, bookings and balances, and return a message for each problem."""
     numbers = Counter(msgspec.json.decode(value, type=Transfer).number for value in read_all(log, TRANSFERS))
     booked: Counter[int] = Counter()
     balances: Counter[int] = Counter()
@@ -176,7 +181,7 @@ def check(log: Log, count: int) -> list[str]:
 
 
 def run(folder: Path, archive: str, count: int, losses: int, console: Console) -> int:
-    """The whole demo; 0 if everything is as it has to be, 1 if anything is not."""
+    """Run the whole demo. Return 0 if all checks pass, and 1 otherwise."""
     brokers, problems = 3, list[str]()
     log = start(brokers, folder / "disks", archive)
     for topic in (TRANSFERS, BOOKINGS):
@@ -209,7 +214,7 @@ def run(folder: Path, archive: str, count: int, losses: int, console: Console) -
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Parse the command line and run; the exit code."""
+    """Parse the command line, run the example, and return the exit code."""
     parser = argparse.ArgumentParser(description="Every process and every disk is lost half way.")
     parser.add_argument("--transfers", type=int, default=20_000, metavar="N", help="how many (20,000)")
     parser.add_argument("--losses", type=int, default=1, metavar="N", help="how often all is lost (once)")

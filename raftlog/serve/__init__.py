@@ -1,10 +1,12 @@
-"""Ray Serve: tasks for deployments, without Redis beside the cluster.
+"""Task queues for Ray Serve deployments, with no need for a separate Redis.
 
-``TaskQueue`` is an adapter of Serve's asynchronous inference, and takes the place of Celery's. ``Backlog``
-starts and stops replicas by what waits. docs/SERVE.md is the page for those who use them.
+``TaskQueue`` is an adapter for Serve's asynchronous inference, and replaces the Celery adapter. ``Backlog``
+is an autoscaling policy that scales replicas with the number of pending tasks. The user guide is
+docs/SERVE.md.
 
-Begin with ``adapter.py``, which is the queue as callers see it. ``consumer.py`` is the other end, in a
-replica, and ``messages.py`` has what both agree on. ``backlog.py`` runs in Serve's controller.
+Start with ``adapter.py``, the queue as callers see it. ``consumer.py`` processes the tasks in a Serve
+replica, and ``messages.py`` defines the format that both sides use. ``backlog.py`` runs in Serve's
+controller.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""``TaskQueue``: a queue of raftlog as Ray Serve's tasks see it.
+"""``TaskQueue``: exposes a raftlog queue as a Ray Serve task processor adapter.
 
-Serve has two sides of it. Callers enqueue tasks, ask for their status and cancel them. A deployment with
-``@task_consumer`` registers its handlers and starts a consumer in each replica.
+Serve uses the adapter from two sides. Callers enqueue tasks, query their status and cancel them. A deployment
+with ``@task_consumer`` registers its handlers and starts a consumer in each replica.
 """
 
 from __future__ import annotations
@@ -31,32 +31,38 @@ from raftlog.serve.settings import TaskQueueConfig
 T = TypeVar("T")
 
 LOST_WORKERS_MAX: Final = 3
-"""A task may lose so many replicas, even if it is not to be tried again when it raises."""
+"""A task is redelivered at least this many times after losing its replica, even if ``max_retries`` is
+lower.
+"""
 RETRIES_MAX: Final = 1000
-"""Stands for ``max_retries=None``."""
+"""The retry limit that is used for ``max_retries=None``, and the highest value allowed."""
 RESULT_S: Final = 2.0
-"""A status does not wait longer for a result. If a replica was killed amid a transaction, some come late."""
+"""How long a status query waits for a task's result. Results can be delayed if a replica was killed during a
+transaction.
+"""
 _NOT_ENDED: Final = ("waiting", "delayed", "running")
 _CONCURRENCY: Final = 5
-"""As Serve's ``max_ongoing_requests`` by default."""
+"""Default number of concurrent tasks per replica, matching Serve's default ``max_ongoing_requests``."""
 _THREADS: Final = 16
-"""For the ``async`` methods: so many calls wait for brokers at the same time."""
+"""Size of the thread pool behind the ``async`` methods, which limits how many calls can wait for the brokers
+at once.
+"""
 
 
 class TaskQueue(TaskProcessorAdapter):
-    """Processes Serve's tasks with a queue of raftlog::
+    """Processes Ray Serve tasks with a raftlog queue::
 
         TaskProcessorConfig(
             queue_name="videos", adapter="raftlog.serve.TaskQueue", adapter_config={"cluster": "default"}
         )
 
     Args:
-        config: the task processor's; its ``adapter_config`` has the settings of
+        config: the task processor's configuration. Its ``adapter_config`` takes the settings of
             :class:`raftlog.serve.settings.TaskQueueConfig`.
 
     Raises:
         ConfigError: a setting is unknown or out of range.
-        InvalidTopic: a queue cannot have this name.
+        InvalidTopic: a queue name is not a valid topic name.
     """
 
     def __init__(self, config: TaskProcessorConfig, *args: Any, **kwargs: Any) -> None:
@@ -79,18 +85,20 @@ class TaskQueue(TaskProcessorAdapter):
         self._queue: Queue
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """In another process it connects anew. Handlers and the consumer stay here."""
+        """Pickle only the configuration, so that the copy reconnects. Handlers and the consumer are not
+        copied.
+        """
         return _connected, (type(self), self._config, self._concurrency)
 
     def initialize(self, consumer_concurrency: int = _CONCURRENCY) -> None:
-        """Connect to the cluster, and create the queue's topic if there is none.
+        """Connect to the cluster, and create the queue's topic if it does not exist.
 
         Args:
-            consumer_concurrency: how many tasks a replica does at a time. Serve passes the deployment's
-                ``max_ongoing_requests``.
+            consumer_concurrency: the number of tasks that a replica processes concurrently. Serve passes the
+                deployment's ``max_ongoing_requests``.
 
         Raises:
-            NotRunning, ConnectionLost: there is no such cluster.
+            NotRunning, ConnectionLost: the cluster is not running or cannot be reached.
         """
         self._concurrency = consumer_concurrency
         settings = self._settings
@@ -119,11 +127,13 @@ class TaskQueue(TaskProcessorAdapter):
     # -- in a replica ----------------------------------------------------------------------------------------
 
     def register_task_handle(self, func: Handler, name: str | None = None) -> None:
-        """Let ``func`` do the tasks of this name (default: its own). It may be ``async``."""
+        """Register ``func``, which may be ``async``, as the handler for tasks with this name. The default is
+        the function's name.
+        """
         self._handlers[name or func.__name__] = func
 
     def start_consumer(self, **kwargs: Any) -> None:
-        """Begin to take tasks, in the background."""
+        """Start processing tasks in the background."""
         with self._lock:
             if self._consumer is None:
                 self._consumer = Consumer(
@@ -136,8 +146,11 @@ class TaskQueue(TaskProcessorAdapter):
                 self._consumer.start()
 
     def stop_consumer(self, timeout: float | None = None) -> None:
-        """Take no more tasks. Those that run have ``timeout`` seconds (default: the setting
-        ``stop_timeout``, unless Serve would kill the replica sooner); then others begin them anew."""
+        """Stop taking tasks, and give the running ones ``timeout`` seconds to finish before other replicas
+        restart them.
+
+        The default is the ``stop_timeout`` setting, or less if Serve would kill the replica before then.
+        """
         with self._lock:
             consumer, self._consumer = self._consumer, None
         if consumer is not None:
@@ -148,21 +161,23 @@ class TaskQueue(TaskProcessorAdapter):
     def enqueue_task_sync(
         self, task_name: str, args: Any = None, kwargs: Any = None, **options: Any
     ) -> TaskResult:
-        """Add a task. It is synced on a majority of the brokers when this returns.
+        """Add a task. When this call returns, the task has been synced to disk on a majority of the
+        partition's replicas.
 
         Args:
-            task_name: of its handler.
-            args: a list of what JSON can hold.
-            kwargs: the same by names.
-            options: ``countdown``, seconds before which it does not begin, or ``eta``, the time; ``key``, a
-                text, for ``order="key"``; ``priority``, from -100 to 100, for ``order="priority"``;
-                ``task_id``, a text of your own: a second task of that id is not added.
+            task_name: the name of the task's handler.
+            args: a list of JSON-serialisable positional arguments.
+            kwargs: a dict of JSON-serialisable keyword arguments.
+            options: ``countdown`` delays the task by a number of seconds, and ``eta`` until a datetime.
+                ``key`` is a string, for ``order="key"``. ``priority`` is an integer from -100 to 100, for
+                ``order="priority"``. ``task_id`` is your own id for the task; a second task with the same id
+                is not added.
 
         Raises:
-            TypeError: there is another option, or an argument has a wrong type.
-            ConfigError: an option has a wrong value, or there is a priority that the queue would ignore.
-            SerializationError: an argument cannot be written as JSON.
-            DeliveryTimeout: no broker has acknowledged it. There may be a task.
+            TypeError: an option is unknown, or an argument has the wrong type.
+            ConfigError: an option has an invalid value, or a priority is given that the queue would ignore.
+            SerializationError: an argument cannot be serialised as JSON.
+            DeliveryTimeout: no broker acknowledged the task. It may or may not have been added.
         """
         value = encode_call(task_name, args, kwargs)
         key = options.pop("key", None)
@@ -178,9 +193,11 @@ class TaskQueue(TaskProcessorAdapter):
         return TaskResult(id=task_id, status="PENDING", created_at=time.time(), result=None)
 
     def get_task_status_sync(self, task_id: str) -> TaskResult:
-        """Return what is known of a task. Its ``status`` is one of Celery's: PENDING, STARTED (with
-        ``track_started``), RETRY, SUCCESS, FAILURE or REVOKED; with ``results="none"`` the last three are
-        FINISHED. ``result`` is what its handler has returned, or an exception.
+        """Return a task's status and result.
+
+        The ``status`` is one of Celery's: PENDING, STARTED (with ``track_started``), RETRY, SUCCESS, FAILURE
+        or REVOKED. With ``results="none"``, the last three are reported as FINISHED. The ``result`` is the
+        handler's return value, or an exception.
 
         Raises:
             ConfigError, UnknownTask: there is no such task, or its result has expired.
@@ -190,7 +207,9 @@ class TaskQueue(TaskProcessorAdapter):
             if found.state not in _NOT_ENDED:
                 return self._ended(task_id, found)
             state, failed = found.state, found.failed
-        except RequestTimeout:  # its result cannot be read yet; or brokers are away, and this says so
+        # Either the result cannot be read yet, or the brokers are unreachable, in which case describe()
+        # raises.
+        except RequestTimeout:
             state, failed = self._queue.describe(task_id)
         status = "RETRY" if failed else "PENDING"
         if state == RUNNING and self._settings.track_started:
@@ -205,12 +224,12 @@ class TaskQueue(TaskProcessorAdapter):
         if found.state == "cancelled":
             cancelled = TaskCancelled(f"task {task_id!r} was cancelled")
             return TaskResult(id=task_id, status="REVOKED", result=cancelled)
-        value = self._queue.result(task_id, timeout=RESULT_S)  # raises if it has expired
+        value = self._queue.result(task_id, timeout=RESULT_S)  # raises if the result has expired
         return TaskResult(id=task_id, status="SUCCESS", result=None if value is None else decode(value))
 
     def cancel_task_sync(self, task_id: str) -> None:
-        """Cancel a task. Nobody begins it any more. If it runs, an ``async`` handler is cancelled, and
-        nothing of what another one returns is kept.
+        """Cancel a task, so that no replica starts it. If it is already running, an ``async`` handler is
+        cancelled, and a regular handler's return value is discarded.
 
         Raises:
             ConfigError, UnknownTask: there is no such task.
@@ -218,68 +237,78 @@ class TaskQueue(TaskProcessorAdapter):
         self._queue.cancel(task_id)
 
     def get_metrics_sync(self) -> dict[str, Any]:
-        """Return how many tasks are ``waiting``, ``running`` and ``delayed``, how many of these have
-        ``failed`` before, how old the oldest is (``oldest_s``), and what each of the ``workers`` has."""
+        """Return the queue's metrics.
+
+        These are the numbers of ``waiting``, ``running`` and ``delayed`` tasks, how many of them have
+        ``failed`` before, the age of the oldest (``oldest_s``), and what each of the ``workers`` holds.
+        """
         found = self._log.describe_queue(self._config.queue_name, self._settings.group)
         names = ("waiting", "running", "delayed", "failed", "oldest_s", "workers")
         return {name: getattr(found, name) for name in names}
 
     def health_check_sync(self) -> list[dict[str, Any]]:
-        """Return ``{name: {"ok": "pong"}}`` for each process that takes tasks."""
+        """Return ``{name: {"ok": "pong"}}`` for each process that is taking tasks."""
         return [{name: {"ok": "pong"}} for name in self.get_metrics_sync()["workers"]]
 
     async def enqueue_task_async(
         self, task_name: str, args: Any = None, kwargs: Any = None, **options: Any
     ) -> TaskResult:
-        """As :meth:`enqueue_task_sync`."""
+        """Add a task without blocking the event loop. See :meth:`enqueue_task_sync`."""
         return await self._call(partial(self.enqueue_task_sync, task_name, args, kwargs, **options))
 
     async def get_task_status_async(self, task_id: str) -> TaskResult:
-        """As :meth:`get_task_status_sync`."""
+        """Return a task's status without blocking the event loop. See :meth:`get_task_status_sync`."""
         return await self._call(partial(self.get_task_status_sync, task_id))
 
     async def cancel_task_async(self, task_id: str) -> None:
-        """As :meth:`cancel_task_sync`."""
+        """Cancel a task without blocking the event loop. See :meth:`cancel_task_sync`."""
         await self._call(partial(self.cancel_task_sync, task_id))
 
     async def get_metrics_async(self) -> dict[str, Any]:
-        """As :meth:`get_metrics_sync`."""
+        """Return the queue's metrics without blocking the event loop. See :meth:`get_metrics_sync`."""
         return await self._call(self.get_metrics_sync)
 
     async def health_check_async(self) -> list[dict[str, Any]]:
-        """As :meth:`health_check_sync`."""
+        """List the live workers without blocking the event loop. See :meth:`health_check_sync`."""
         return await self._call(self.health_check_sync)
 
     async def _call(self, method: Callable[[], T]) -> T:
-        """Call a blocking method on a thread that nothing else of the replica uses."""
+        """Call a blocking method on the adapter's own thread pool, which the rest of the replica does not
+        use.
+        """
         if self._threads is None:
             self._threads = ThreadPoolExecutor(_THREADS, "raftlog-serve")
         return await asyncio.get_running_loop().run_in_executor(self._threads, method)
 
 
 def _connected(kind: type[TaskQueue], config: TaskProcessorConfig, concurrency: int) -> TaskQueue:
-    """The same queue in another process."""
+    """Recreate and connect a pickled adapter in another process."""
     made = kind(config)
     made.initialize(concurrency)
     return made
 
 
 def _grace_s() -> float:
-    """How long tasks may still run, so that they are given back before Serve kills this replica, which would
-    count as an attempt. Serve has waited for requests already, once at least."""
+    """Return how long tasks may keep running, so that they are released before Serve kills this replica.
+
+    Being killed would count as a failed attempt. By this point Serve has already spent at least one wait loop
+    on draining requests.
+    """
     try:
-        config = get_replica_context()._deployment_config  # there is no public way to it
-    except (RayServeException, AttributeError):  # this is no replica, or Ray does not say
+        config = get_replica_context()._deployment_config  # Ray has no public API for this
+    # not running in a replica, or this Ray version lacks the attribute
+    except (RayServeException, AttributeError):
         return math.inf
     left_s: float = config.graceful_shutdown_timeout_s - config.graceful_shutdown_wait_loop_s - TELL_S
     return max(left_s, 0.0)
 
 
 def _delay(countdown: float | None, eta: datetime | None) -> float:
-    """Seconds until a task may begin."""
+    """Convert Celery's ``countdown`` or ``eta`` option to a delay in seconds."""
     if eta is None:
         return countdown or 0.0
     if not isinstance(eta, datetime):
         raise TypeError(f"eta is a datetime, not {type(eta).__name__}")
-    moment = eta if eta.tzinfo is not None else eta.replace(tzinfo=UTC)  # as in Celery
+    # Naive datetimes are UTC, as in Celery.
+    moment = eta if eta.tzinfo is not None else eta.replace(tzinfo=UTC)
     return max(moment.timestamp() - time.time(), 0.0)

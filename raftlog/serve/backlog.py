@@ -1,8 +1,8 @@
-"""``Backlog``: as many replicas as there are tasks for.
+"""``Backlog``: an autoscaling policy that scales Serve replicas with the number of pending tasks.
 
-Serve's controller calls it about ten times a second, on the event loop on which it does everything else. So
-this answers from what it knows, and asks the brokers on a thread. Serve pickles this module by value: it
-keeps nothing outside the instance.
+Serve's controller calls the policy about ten times per second, on its main event loop. The policy therefore
+returns a cached count and queries the brokers on a thread. Serve pickles this module by value, so all state
+is kept in the instance.
 """
 
 from __future__ import annotations
@@ -30,15 +30,14 @@ class Backlog:
 
         AutoscalingPolicy(policy_function=Backlog, policy_kwargs={"queue": "videos"})
 
-    There are as many replicas as the tasks that wait or run, and the deployment's other requests, need with
-    ``target_ongoing_requests`` each. Tasks that may not begin yet do not count, once a replica has seen
-    them.
+    The number of replicas is the number of waiting and running tasks, plus the deployment's other requests,
+    divided by ``target_ongoing_requests``. Delayed tasks are not counted once a replica has seen them.
 
     Args:
-        queue: its ``queue_name``.
-        cluster: as in ``adapter_config``.
-        group: the same.
-        login: the same.
+        queue: the task processor's ``queue_name``.
+        cluster: the cluster's name, as in ``adapter_config``.
+        group: the queue's group, as in ``adapter_config``.
+        login: extra connection arguments, as in ``adapter_config``.
     """
 
     def __init__(
@@ -54,13 +53,13 @@ class Backlog:
         self._login = login or {}
         self._log: Log | None = None
         self._tasks: int | None = None
-        """None: nobody has said yet."""
+        """The cached number of waiting and running tasks, or None until the first query succeeds."""
         self._asked_at = float("-inf")
         self._thread: threading.Thread | None = None
         self._is_silent = False
 
     def __call__(self, ctx: AutoscalingContext) -> tuple[float, dict[str, Any]]:
-        """Return how many replicas there should be. Serve applies its limits and delays."""
+        """Return the desired number of replicas. Serve then applies its own limits and delays."""
         now = time.monotonic()
         if now - self._asked_at >= ASK_S and (self._thread is None or not self._thread.is_alive()):
             self._asked_at = now
@@ -73,16 +72,17 @@ class Backlog:
         return work / ctx.config.get_target_ongoing_requests(), {}
 
     def _ask(self) -> None:
-        """Count the tasks. If no broker answers, the last number stays."""
+        """Refresh the cached task count. Keep the previous count if the brokers do not respond."""
         try:
             import raftlog
 
-            if self._log is None or not self._login:  # without a login, it takes over the connections
+            # Without a login, connecting again is cheap because it reuses the existing connections.
+            if self._log is None or not self._login:
                 self._log = raftlog.connect(self._cluster, **self._login)
             try:
                 found = self._log.describe_queue(self._queue, self._group)
                 self._tasks = found.waiting + found.running
-            except (UnknownQueue, UnknownTopic):  # nobody has used it yet
+            except (UnknownQueue, UnknownTopic):  # the queue has not been used yet
                 self._tasks = 0
             self._is_silent = False
         except (RaftlogError, TypeError) as error:

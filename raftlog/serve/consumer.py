@@ -1,8 +1,8 @@
-"""Calls a replica's handlers for the tasks of a queue.
+"""Calls a Serve replica's handlers for the tasks of a queue.
 
-This is ``queue.work`` in the background, with Celery's pauses between attempts. A handler runs on the thread
-that has got its task, and an ``async`` one on an event loop of their own, so neither can hold up the client's
-signs of life or the replica's requests.
+This is ``queue.work`` running in the background, with Celery's backoff between attempts. A regular handler
+runs on the thread that received its task, and ``async`` handlers share a separate event loop. Neither can
+block the client's heartbeats or the replica's requests.
 """
 
 from __future__ import annotations
@@ -21,24 +21,27 @@ from raftlog.serve.messages import UnknownHandler, UnreadableTask, decode_call, 
 log = logging.getLogger("raftlog.serve")
 
 BACKOFF_S_MAX: Final = 60.0
-"""The longest pause before a task that has failed is tried again. The first is a second, as in Celery."""
+"""Maximum backoff before a failed task is retried. The first backoff is one second, as in Celery."""
 UNKNOWN_S: Final = 10.0
-"""The first pause if there is no handler: a new version of the deployment may bring it."""
+"""Initial backoff for a task that has no handler. A new version of the deployment may add one."""
 LEAVE_S: Final = 2.0
-"""Others get a task so long after its replica has given it up: by then Serve has ended the process."""
+"""A task abandoned by a stopping replica is redelivered after this delay, by which time Serve has killed the
+process.
+"""
 
 Handler = Callable[..., Any]
 
 
 class Consumer:
-    """A replica's end of a queue.
+    """Processes the tasks of a queue in one Serve replica.
 
     Args:
-        queue: of its own; closed at the end.
-        handlers: by the names of their tasks.
-        concurrency: how many tasks run at a time.
-        retries: how often a task that raises is tried again.
-        unprocessable: the topic for tasks without a handler; None: that of the other dead letters.
+        queue: a queue handle for this consumer alone, which is closed when the consumer stops.
+        handlers: the handler for each task name.
+        concurrency: the number of tasks that run concurrently.
+        retries: how many times a task is retried if its handler raises.
+        unprocessable: the topic for tasks that are malformed or have no handler, or None to use the regular
+            dead-letter topic.
     """
 
     def __init__(
@@ -56,21 +59,22 @@ class Consumer:
         self._threads = WorkThreads(queue, self._call, concurrency, self._failed, outlasts_errors=True)
 
     def start(self) -> None:
-        """Begin to take tasks."""
+        """Start processing tasks in the background."""
         self._threads.start()
 
     def stop(self, timeout: float) -> None:
-        """Take no more tasks, and give the running ones ``timeout`` seconds. What is not done by then goes to
-        others, as if it had not begun."""
+        """Stop taking tasks, and give the running ones ``timeout`` seconds to finish. Release the rest
+        without counting an attempt.
+        """
         try:
             self._threads.stop(timeout, LEAVE_S)
         except RaftlogError as error:
             log.warning("%s: %s", self._queue, error)
-        with suppress(RaftlogError):  # the brokers notice by themselves
+        with suppress(RaftlogError):  # the brokers detect a lost worker on their own
             self._queue.close()
 
     def _call(self, task: Task) -> bytes | Awaitable[bytes | None] | None:
-        """Call the task's handler. Returns its result, or what will."""
+        """Call the task's handler, and return the encoded result or an awaitable for it."""
         try:
             call = decode_call(task)
             handler = self._handlers.get(call.name)
@@ -100,7 +104,7 @@ class Consumer:
 
 
 def _result(name: str, returned: Any) -> bytes | None:
-    """None is no result: such a task ends without writing anything, and callers see None all the same."""
+    """Encode a handler's return value. For None, nothing is written, and callers still receive None."""
     return None if returned is None else encode(returned, f"what task {name!r} returned")
 
 

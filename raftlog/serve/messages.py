@@ -1,8 +1,8 @@
-"""Tasks and results as they are in the log.
+"""The record format of Ray Serve tasks and their results.
 
-A task is a record with its name in the header ``task``, and with ``{"args": […], "kwargs": {…}}`` as JSON. A
-result is JSON, too. As in Celery, JSON has NaN here, and what it lacks (dates, dataclasses, bytes) becomes
-text or plain values, and arrays become lists.
+A task is a record with the task's name in the ``task`` header, and the JSON value
+``{"args": […], "kwargs": {…}}``. A result is JSON too. As in Celery, NaN is allowed, types that JSON lacks
+(dates, dataclasses, bytes) become strings or plain values, and arrays become lists.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ _DEAD: Final = "dead."
 
 
 class UnknownHandler(RaftlogError):
-    """No replica has a handler of this name."""
+    """No handler is registered for the task's name."""
 
 
 class UnreadableTask(RaftlogError):
-    """The record is no task of Ray Serve."""
+    """The record is not a valid Ray Serve task."""
 
 
 class Call(NamedTuple):
-    """What a handler is called with."""
+    """The name of a task's handler, and the arguments to call it with."""
 
     name: str
     args: Sequence[Any]
@@ -39,8 +39,8 @@ class Call(NamedTuple):
 
 
 def _plain(value: Any) -> Any:
-    """What stands in JSON for a value that it lacks."""
-    for name in ("tolist", "model_dump"):  # arrays and tensors; models of pydantic
+    """Convert a value that JSON does not support to one that it does."""
+    for name in ("tolist", "model_dump"):  # for arrays and tensors, and for pydantic models
         convert = getattr(value, name, None)
         if convert is not None:
             return convert()
@@ -48,10 +48,10 @@ def _plain(value: Any) -> Any:
 
 
 def encode(value: Any, what: str) -> bytes:
-    """Return the JSON of a value.
+    """Serialise a value as JSON. ``what`` describes the value in the error message.
 
     Raises:
-        SerializationError: it has none. ``what`` names it.
+        SerializationError: the value cannot be serialised.
     """
     try:
         return json.dumps(value, default=_plain, separators=(",", ":")).encode()
@@ -60,10 +60,10 @@ def encode(value: Any, what: str) -> bytes:
 
 
 def decode(value: bytes) -> Any:
-    """Read a result.
+    """Deserialise a task's result.
 
     Raises:
-        DeserializationError: it is no JSON. A worker that is no replica may have written it.
+        DeserializationError: the result is not valid JSON, perhaps because a worker outside Serve wrote it.
     """
     try:
         return json.loads(value)
@@ -72,11 +72,11 @@ def decode(value: bytes) -> Any:
 
 
 def encode_call(name: str, args: Any, kwargs: Any) -> bytes:
-    """Return the value of a new task.
+    """Validate a task's name and arguments, and return its record value.
 
     Raises:
-        TypeError: these are no arguments.
-        SerializationError: they cannot be written as JSON.
+        TypeError: the name, ``args`` or ``kwargs`` has the wrong type.
+        SerializationError: an argument cannot be serialised as JSON.
     """
     if not isinstance(name, str) or not name:
         raise TypeError(f"the name of a task is a text, not {name!r}")
@@ -88,11 +88,13 @@ def encode_call(name: str, args: Any, kwargs: Any) -> bytes:
 
 
 def decode_call(task: Record) -> Call:
-    """Read a task. A dead letter is one, too: its handler is called with what Celery's adapter passes on, the
-    texts of the task's id, error, args and kwargs, and the error once more.
+    """Parse a task record into a handler call.
+
+    A dead letter can be processed as a task too. Its handler gets the same string arguments as with Celery's
+    adapter: the task's id, the error message, args, kwargs, and the full error.
 
     Raises:
-        UnreadableTask: it is none.
+        UnreadableTask: the record is not a valid task.
     """
     headers = dict(task.headers)
     name = (headers.get(TASK_HEADER) or b"").decode(errors="replace")

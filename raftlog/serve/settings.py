@@ -1,4 +1,4 @@
-"""What ``adapter_config`` of a task processor may have."""
+"""The settings accepted in a task processor's ``adapter_config``."""
 
 from __future__ import annotations
 
@@ -12,44 +12,56 @@ from raftlog.errors import ConfigError
 
 
 class TaskQueueConfig(Settings):
-    """Settings of :class:`raftlog.serve.TaskQueue`. None of them is required."""
+    """Settings for :class:`raftlog.serve.TaskQueue`. All of them are optional."""
 
     in_seconds = frozenset({"time_limit", "stop_timeout"})
 
     cluster: str | None = None
-    """The raftlog cluster's name. None: the environment variable RAFTLOG_CLUSTER, or "default"."""
+    """The name of the raftlog cluster. The default is the RAFTLOG_CLUSTER environment variable, or
+    "default".
+    """
     login: dict[str, Any] = Field(default={}, repr=False)
-    """Further arguments of ``raftlog.connect``, such as ``servers``, ``user`` and ``password``."""
+    """Additional arguments for ``raftlog.connect``, such as ``servers``, ``user`` and ``password``."""
     partitions: Annotated[int, Field(ge=1)] = 8
-    """The partitions of the queue's topic, if that does not exist yet. More of them spread the work over more
-    brokers; the number of Serve's replicas does not depend on it."""
+    """The number of partitions, used if the queue's topic has to be created. More partitions spread the load
+    over more brokers. The number of Serve replicas is independent of this setting.
+    """
     retention_ms: Annotated[int, Field(ge=-1)] = DAY_MS
-    """How long a new topic keeps finished tasks. Other tasks stay until they are finished."""
+    """How long finished tasks are kept, used if the queue's topic has to be created. Unfinished tasks never
+    expire.
+    """
     group: str = "workers"
-    """Each task goes to one replica of each group."""
+    """The name of the worker group. Each task is delivered to one replica in each group."""
     order: Literal["none", "key", "priority"] = "none"
-    """key: one task of a key at a time, in the order in which they were enqueued. priority: those that were
-    enqueued with a higher one first."""
+    """The order in which tasks start. With "key", tasks with the same key run one at a time, in the order in
+    which they were enqueued. With "priority", tasks with a higher priority start first.
+    """
     rate_limit: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
-    """So many tasks begin in a second, at all replicas together."""
+    """The maximum number of tasks that start per second, across all replicas."""
     key_rate_limit: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
-    """The same for the tasks of each key."""
+    """The maximum number of tasks with the same key that start per second."""
     results: Literal["keep", "none"] = "keep"
-    """none: nothing is kept of what tasks have come to, and the status of all that have ended is FINISHED."""
+    """Whether task results are stored. With "none" they are not, and every task that has ended has the status
+    FINISHED.
+    """
     time_limit: Annotated[float, Field(gt=0)] | None = None
-    """Seconds after which a task counts as failed and another replica gets it. An ``async`` handler is
-    cancelled then. None: a replica has its tasks for as long as it lives."""
+    """Seconds after which a running task counts as failed and is redelivered to another replica. An ``async``
+    handler is cancelled at that point. With None, a replica keeps its tasks for as long as it is alive.
+    """
     stop_timeout: Annotated[float, Field(ge=0)] = 10.0
-    """Seconds that a replica gives its running tasks when Serve stops it. After that others begin them anew.
-    They have less, unless the deployment's ``graceful_shutdown_timeout_s`` is 4 s longer."""
+    """Seconds that running tasks get to finish when Serve stops their replica, before other replicas restart
+    them. They get less unless the deployment's ``graceful_shutdown_timeout_s`` is at least 4 s longer.
+    """
     track_started: bool = False
-    """Whether the status of a running task is STARTED. Otherwise it is PENDING, as by default in Celery."""
+    """Whether a running task has the status STARTED. Otherwise its status is PENDING, which is also Celery's
+    default.
+    """
 
     def connect(self) -> Log:
         """Connect to the cluster.
 
         Raises:
-            ConfigError: ``login`` has what ``raftlog.connect`` does not take.
+            ConfigError: ``login`` contains an argument that ``raftlog.connect`` does not accept.
             NotRunning, ConnectionLost, AuthenticationFailed: see :func:`raftlog.connect`.
         """
         import raftlog

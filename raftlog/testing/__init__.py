@@ -1,7 +1,8 @@
-"""For tests of programs that use raftlog.
+"""Helpers for testing programs that use raftlog.
 
-``LocalCluster`` is a real cluster in this process, without Ray. The pytest fixtures ``raftlog_cluster`` and
-``raftlog_log`` provide one to a test. Nothing imports this package.
+``LocalCluster`` runs a real cluster in the current process, without Ray. The pytest fixtures
+``raftlog_cluster`` and ``raftlog_log`` provide one to a test. The rest of raftlog does not import this
+package.
 """
 
 from __future__ import annotations

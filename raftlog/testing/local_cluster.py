@@ -1,7 +1,7 @@
-"""A real cluster without Ray, for tests of programs that use raftlog.
+"""A real cluster without Ray, for testing programs that use raftlog.
 
-The brokers are the production ones (real disk, real sockets on the loopback interface) on the event loop of
-one background thread. It is up in a fraction of a second and leaves nothing behind.
+The brokers are the production ones, with real disks and real loopback sockets, and run on the event loop of
+one background thread. The cluster starts in a fraction of a second and leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -44,22 +44,24 @@ from raftlog.storage.real_disk import RealDisk
 T = TypeVar("T")
 
 _START_TIMEOUT_S = 300.0
-"""Far beyond what a busy machine takes; only what never ends meets it."""
+"""Timeout for starting and stopping brokers. It is far more than a busy machine needs, so only a hang reaches
+it.
+"""
 
 
 class LocalCluster:
-    """Brokers in this process, and a :class:`raftlog.Log` on them.
+    """A cluster whose brokers run in this process, with a :class:`raftlog.Log` connected to it.
 
     Args:
-        brokers: how many (1 to 5).
-        data_dir: where they keep their data; None: a temporary folder that goes with the cluster. A folder
-            that holds an earlier LocalCluster's data is recovered.
-        config: limits and timings of the brokers.
-        kafka: whether Kafka clients may connect too, to any free port of each broker.
-        tls: whether all connections have to use TLS. Kafka clients need ``ca_file`` for it.
-        users: names and passwords. If there are any, clients that do not know the cluster's secret have to
+        brokers: the number of brokers, from 1 to 5.
+        data_dir: the directory for the brokers' data, or None for a temporary one that is deleted when the
+            cluster stops. If the directory holds an earlier LocalCluster's data, that data is recovered.
+        config: the brokers' limits and timeouts.
+        kafka: whether each broker also accepts Kafka clients, on a free port.
+        tls: whether all connections must use TLS. Kafka clients then need ``ca_file``.
+        users: maps user names to passwords. If there are any users, clients without the cluster's secret must
             log in.
-        super_users: names of users that may do everything, whatever the access control lists say.
+        super_users: the names of users who may do everything, regardless of the access control lists.
 
     Example::
 
@@ -100,7 +102,9 @@ class LocalCluster:
             self._security["login"] = "required"
         self._kafka = self._config is not None and self._config.kafka_port is not None
         self._kafka_ports: dict[int, int] = {}
-        """The port that each broker had last. It takes it again, because clients know it."""
+        """The Kafka port that each broker last used. A restarted broker reuses it, because clients have
+        cached it.
+        """
         if self._kafka:
             check_installed()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -112,11 +116,13 @@ class LocalCluster:
         self._governing: asyncio.Task[None] | None = None
         self._controller_client: ClusterClient | None = None
 
-    # -- life ------------------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------------------
 
     def start(self) -> Self:
-        """Found or recover the cluster and wait until every broker answers. The process may then have as many
-        files open as its hard limit allows, as a broker's may."""
+        """Bootstrap or recover the cluster, and wait until every broker responds.
+
+        Like a real broker, this raises the process's limit on open files to its hard limit.
+        """
         open_files.raise_limit()
         started = threading.Event()
         self._thread = threading.Thread(target=self._run, args=(started,), name="raftlog-local", daemon=True)
@@ -124,7 +130,7 @@ class LocalCluster:
         started.wait()
         try:
             self._await(self._start_all())
-        except BaseException:  # also an interrupt: no thread may stay
+        except BaseException:  # including interrupts, so that no thread is left running
             self.stop()
             raise
         return self
@@ -154,7 +160,8 @@ class LocalCluster:
         identities = {
             broker_id: await self._identity(broker_id) for broker_id in {*there, *range(self._count)}
         }
-        if any(identities.values()):  # those without one have lost their data, or never were
+        # When recovering, skip brokers without an identity file: they have lost their data or never existed.
+        if any(identities.values()):
             identities = {broker_id: each for broker_id, each in identities.items() if each is not None}
         self._plan = decide("local", identities)
         logs = [await self._metadata_log(each) for each, identity in identities.items() if identity]
@@ -180,7 +187,7 @@ class LocalCluster:
         self._controller_client = client
 
     async def _secure(self) -> None:
-        """Put the users and settings into the metadata."""
+        """Write the users and security settings to the cluster metadata."""
         metadata = next(iter(self._brokers.values())).metadata
         for user in self._users:
             await metadata.call(PutUser(user))
@@ -202,7 +209,7 @@ class LocalCluster:
             await disk.close()
 
     async def _join_one(self, number: int) -> None:
-        """A broker with an empty directory, where one has lost its data or has not been before."""
+        """Add a broker with an empty directory, to replace one that lost its data or to grow the cluster."""
         assert self._plan is not None
         folder = self.data_dir / f"joining-{number}"
         addresses = tuple(broker.address[1:] for broker in self._brokers.values())
@@ -222,7 +229,7 @@ class LocalCluster:
         broker = await start_broker(real_runtime(), disk, config=self._config, place=place)
         self._brokers[broker_id] = broker
         if self._kafka:
-            from raftlog.kafka.listener import start_listener  # takes a second
+            from raftlog.kafka.listener import start_listener  # imported late, because that takes a second
 
             await start_listener(broker, port=self._kafka_ports.get(broker_id))
             assert broker.kafka is not None
@@ -234,7 +241,7 @@ class LocalCluster:
             broker.learn(addresses)
 
     def stop(self) -> None:
-        """Close the log and the brokers; a temporary folder is removed."""
+        """Close all Logs, stop the brokers, and delete the data directory if it is temporary."""
         self._log = None
         with contextlib.ExitStack() as closing:
             closing.callback(self._stop_brokers)
@@ -273,11 +280,11 @@ class LocalCluster:
     ) -> None:
         self.stop()
 
-    # -- use -------------------------------------------------------------------------------------------------
+    # -- access ----------------------------------------------------------------------------------------------
 
     @property
     def bootstrap(self) -> Bootstrap:
-        """How to reach the cluster (picklable)."""
+        """The addresses and credentials needed to connect to the cluster. This object is picklable."""
         assert self._plan is not None, "the cluster is not started"
         addresses = tuple(broker.address[1:] for broker in self._brokers.values())
         return Bootstrap(
@@ -290,9 +297,10 @@ class LocalCluster:
 
     @property
     def ca_file(self) -> str:
-        """A file with the certificate of the cluster's authority, which Kafka clients take as
-        ``ssl.ca.location`` or ``ssl_cafile``. It is in the data directory."""
-        from raftlog.security.authority import Authority  # takes some tenths of a second
+        """The path of the cluster's CA certificate, which Kafka clients take as ``ssl.ca.location`` or
+        ``ssl_cafile``. The file is in the data directory.
+        """
+        from raftlog.security.authority import Authority  # imported late, because that is slow (some 100 ms)
 
         assert self._plan is not None, "the cluster is not started"
         path = self.data_dir / "ca.pem"
@@ -301,35 +309,37 @@ class LocalCluster:
 
     @property
     def log(self) -> Log:
-        """A Log of this cluster, closed with it; a new one where a test has closed it."""
+        """A Log connected to this cluster, which is closed when the cluster stops. If a test has closed it, a
+        new one is opened.
+        """
         if self._log is None or self._log.closed:
             self._log = self._another_log()
         return self._log
 
     def _another_log(self) -> Log:
-        """A Log that shares nothing with others, and is closed with the cluster."""
+        """Open an independent Log, which is closed when the cluster stops."""
         log = Log(self.bootstrap)
         self._logs.add(log)
         return log
 
     @property
     def servers(self) -> str:
-        """What :func:`raftlog.connect` takes as ``servers``: "host:port,host:port"."""
+        """The ``servers`` argument for :func:`raftlog.connect`, in the form "host:port,host:port"."""
         return ",".join(f"{host}:{port}" for host, port in self.bootstrap.addresses)
 
     @property
     def kafka_servers(self) -> str:
-        """What Kafka clients take as ``bootstrap.servers``: "host:port,host:port"."""
+        """The ``bootstrap.servers`` setting for Kafka clients, in the form "host:port,host:port"."""
         return ",".join(
             filter(None, (each.leaders.kafka_server(each.broker_id) for each in self._brokers.values()))
         )
 
     def kill_broker(self, broker_id: int) -> None:
-        """End a broker abruptly: its connections break and nothing is flushed."""
+        """Kill a broker abruptly. Its connections break, and nothing is flushed."""
         self._await(self._brokers.pop(broker_id).abort())
 
     def restart_broker(self, broker_id: int) -> None:
-        """Start a broker that was killed, on its own data."""
+        """Restart a killed broker with its existing data."""
         self._await(self._restart(broker_id))
 
     async def _restart(self, broker_id: int) -> None:
@@ -338,7 +348,9 @@ class LocalCluster:
 
 
 class _Hands:
-    """The controller's. Every broker has a node of its own, and who is killed stays down."""
+    """The controller's view of the local brokers. Each broker counts as its own node, and killed brokers are
+    not restarted.
+    """
 
     def __init__(self, data_dir: Path, brokers: Mapping[int, Broker]) -> None:
         self._data_dir = data_dir

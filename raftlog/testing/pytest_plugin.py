@@ -1,9 +1,10 @@
-"""pytest fixtures, found by pytest by themselves once raftlog is installed.
+"""pytest fixtures, which pytest discovers automatically once raftlog is installed.
 
-``raftlog_cluster``: a :class:`raftlog.testing.LocalCluster` of one broker, shared by the tests of a module.
-``raftlog_log``: its Log.
-``raftlog_connected``: the same, and ``raftlog.connect()`` and ``raftlog.start()`` lead to its cluster.
-``raftlog_topic``: the name of a topic that no other test has. The test creates it.
+- ``raftlog_cluster``: a :class:`raftlog.testing.LocalCluster` with one broker, shared by the tests of a
+  module.
+- ``raftlog_log``: that cluster's Log.
+- ``raftlog_connected``: the same Log, with ``raftlog.connect()`` and ``raftlog.start()`` redirected to it.
+- ``raftlog_topic``: a topic name that is unique to the test. The test must create the topic.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="module")
 def raftlog_cluster() -> Iterator[LocalCluster]:
-    """A cluster of one broker without Ray."""
+    """Provide a one-broker cluster without Ray, shared by the tests of a module."""
     from raftlog.testing.local_cluster import LocalCluster
 
     with LocalCluster() as cluster:
@@ -31,22 +32,24 @@ def raftlog_cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def raftlog_log(raftlog_cluster: LocalCluster) -> Log:
-    """A Log on ``raftlog_cluster``."""
+    """Provide a Log connected to ``raftlog_cluster``."""
     return raftlog_cluster.log
 
 
 @pytest.fixture
 def raftlog_topic(request: pytest.FixtureRequest) -> str:
-    """A name for a topic that no other test has, also if it is one test with several parameters."""
+    """Provide a topic name that is unique to the test, and to each case of a parametrised test."""
     name = re.sub(r"[^a-zA-Z0-9._-]+", "-", request.node.name)[:200]
     return f"{name}.{uuid.uuid4().hex[:8]}"
 
 
 @pytest.fixture
 def raftlog_connected(raftlog_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> Log:
-    """``raftlog_log``. Until the test ends, ``raftlog.connect()`` and ``raftlog.start()`` in the tested code
-    lead to its cluster, whatever the arguments, and so do those of ``raftlog.aio``. As with a real cluster,
-    each call returns a Log of its own."""
+    """Provide the same Log as ``raftlog_log``, and redirect the code under test to its cluster.
+
+    Until the test ends, ``raftlog.connect()``, ``raftlog.start()`` and their ``raftlog.aio`` versions connect
+    to that cluster, whatever their arguments. As with a real cluster, each call returns a separate Log.
+    """
     from raftlog.client import connect
 
     monkeypatch.setattr(connect, "start", lambda *_, **__: raftlog_cluster._another_log())
