@@ -183,7 +183,11 @@ class RpcConnection(FrameStream):
             self._handshake.note_tls()
         head = encode_head(Kind.HELLO, 0, HANDSHAKE_VERSION, 0, self._handshake.hello)
         if 2 * len(head) > self._limits.handshake_bytes:
-            self._fail_open(ConfigError(f"a hello of {len(head)} bytes is too long: shorten client_id"))
+            self._fail_open(
+                ConfigError(
+                    f"the handshake's hello message is too long ({len(head)} bytes): shorten client_id"
+                )
+            )
             return
         self._write(head, (), 0)
 
@@ -201,7 +205,9 @@ class RpcConnection(FrameStream):
     def _log_in(self, credentials: Credentials, mechanism: str) -> None:
         try:
             if not mechanism:
-                raise IncompatibleVersion("the broker runs a release that knows no users: upgrade it first")
+                raise IncompatibleVersion(
+                    "the broker runs a release that does not support user logins: upgrade it first"
+                )
             self._login = credentials.begin(mechanism)
             message = self._login.first()
         except RaftlogError as error:
@@ -244,7 +250,7 @@ class RpcConnection(FrameStream):
         except RaftlogError as error:
             self._fail_open(error)
             return
-        assert handshake.peer is not None, "a welcome before a challenge"
+        assert handshake.peer is not None, "received WELCOME before CHALLENGE"
         self.peer = handshake.peer
         self.rpc_version = handshake.version
         self._is_open = True
@@ -351,7 +357,7 @@ class RpcConnection(FrameStream):
         Returns True if the message was handed to the kernel.
         """
         transport = self._transport
-        assert transport is not None, "it is open"
+        assert transport is not None, "an open connection has a transport"
         transport.write(encode_head(_ONE_WAY, message.api, self.rpc_version, 0, message, 0))
         return not transport.is_closing()
 
@@ -359,12 +365,12 @@ class RpcConnection(FrameStream):
         kind, api, _, correlation, header, payload = frame
         answered = self._pending.get(correlation)
         if answered is None:
-            raise ProtocolError(f"answer to an unknown request {correlation}")
+            raise ProtocolError(f"received a response to an unknown request (correlation id {correlation})")
         if kind in (_RESPONSE, _PART):
             try:
                 response = _RESPONSE_DECODERS[api].decode(header)
             except (KeyError, *UNDECODABLE) as cause:
-                raise ProtocolError(f"invalid response of rpc {api}: {cause}") from cause
+                raise ProtocolError(f"invalid response to rpc {api}: {cause}") from cause
             if kind == _RESPONSE:
                 del self._pending[correlation]
             answered(response, payload, None)
@@ -373,7 +379,7 @@ class RpcConnection(FrameStream):
             del self._pending[correlation]
             answered(None, None, error)
         else:
-            raise ProtocolError(f"unexpected frame of kind {kind} from the accepting side")
+            raise ProtocolError(f"unexpected frame of kind {kind} from the server")
 
     # -- closing ---------------------------------------------------------------------------------------------
 

@@ -63,7 +63,7 @@ class DirectTransport(asyncio.Transport):
                 return
             try:
                 if self._socket.send(data) < len(data):
-                    raise BlockingIOError("the peer does not read")
+                    raise BlockingIOError("the peer is not reading")
             except OSError as error:
                 self._end(error)
 

@@ -150,9 +150,9 @@ class FirstByteListener:
             accepted.close()
             if self._sockets:  # Otherwise the listener was closed, and ended the connection itself.
                 is_gone = isinstance(error, ConnectionResetError)  # A reset is normal when a client exits.
-                reason = "it has left" if is_gone else error
+                reason = "the client disconnected" if is_gone else error
                 level = logging.INFO if is_gone else logging.WARNING
-                logger.log(level, "closed %s: its TLS handshake has failed: %s", remote, reason)
+                logger.log(level, "closed %s: its TLS handshake failed: %s", remote, reason)
 
     def _opened(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
         self._opening.pop(task, None)

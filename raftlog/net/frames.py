@@ -185,7 +185,7 @@ class FrameParser:
 
     def feed(self, chunk: bytes) -> None:
         """Add the next chunk of the stream. ``next`` must have returned None before this call."""
-        ensure(self._position == len(self._chunk), "frames of the chunk before were not taken")
+        ensure(self._position == len(self._chunk), "the frames of the previous chunk were not consumed")
         self._chunk = chunk
         self._position = 0
 

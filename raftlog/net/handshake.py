@@ -264,19 +264,19 @@ class Handshake:
         ours = self.hello
         if peer.uses_tls != ours.uses_tls:
             raise AuthenticationFailed(
-                "only one end of the connection uses TLS: a proxy must pass it through, and not end it"
+                "only one end of the connection uses TLS: a proxy must pass TLS through, not terminate it"
             )
         dialer = peer if ours.user is None else ours
         is_any = dialer.user is not None and not dialer.cluster_id
         if peer.cluster_id != ours.cluster_id and not is_any:
             raise AuthenticationFailed(
-                f"the peer belongs to cluster {peer.cluster_id!r}, this is {ours.cluster_id!r}"
+                f"the peer belongs to cluster {peer.cluster_id!r}, expected {ours.cluster_id!r}"
             )
         version = min(ours.version_max, peer.version_max)
         if version < max(ours.version_min, peer.version_min):
             raise IncompatibleVersion(
                 f"this side (raftlog {ours.software}) speaks rpc versions {ours.version_min} to "
-                f"{ours.version_max}, the peer (raftlog {peer.software}) {peer.version_min} "
-                f"to {peer.version_max}"
+                f"{ours.version_max}, but the peer (raftlog {peer.software}) speaks {peer.version_min} to "
+                f"{peer.version_max}"
             )
         self.version = version

@@ -143,8 +143,8 @@ class ConnectionReply:
 
     def part(self, response: Struct, size: int) -> None:
         connection = self._connection
-        assert connection is not None, "a part after the whole"
-        ensure(0 <= size < self._bytes, "the rest of the request is still to be answered")
+        assert connection is not None, "a partial response was sent after the final one"
+        ensure(0 <= size < self._bytes, "a partial response must not release the whole request")
         connection._respond(_PART, self._api, self._correlation, response, ())
         self._bytes -= size
         connection._release(size)
@@ -279,7 +279,7 @@ class ServerConnection(FrameStream):
 
     def _on_handshake_timeout(self) -> None:
         logger.warning("closed %s: no handshake within %s s", self.remote, self._limits.handshake_seconds)
-        self.close(ProtocolError("no handshake in time"))
+        self.close(ProtocolError("the handshake timed out"))
 
     def _on_hello(self, frame: Frame) -> None:
         kind, _, version, _, header, _ = frame
@@ -287,14 +287,14 @@ class ServerConnection(FrameStream):
             raise ProtocolError(f"expected a hello, got a frame of kind {kind}")
         if version != HANDSHAKE_VERSION:
             self._refuse(
-                IncompatibleVersion(f"handshake version {version}; this side speaks {HANDSHAKE_VERSION}")
+                IncompatibleVersion(f"unsupported handshake version {version}, expected {HANDSHAKE_VERSION}")
             )
             return
         peer = self._handshake.receive_hello(header)
         self._server._continue_handshake(self)
         tls = self._server.tls
         if tls is not None and tls.is_required and not self.is_private:
-            self._refuse(TlsRequired("this cluster takes no connections without TLS"))
+            self._refuse(TlsRequired("this cluster does not accept connections without TLS"))
             return
         self._on_frame = self._on_proof
         if peer.user is not None:
@@ -310,7 +310,7 @@ class ServerConnection(FrameStream):
             raise ProtocolError(f"expected a proof, got a frame of kind {frame[0]}")
         handshake = self._handshake
         peer = handshake.peer
-        assert peer is not None, "a proof before a hello"
+        assert peer is not None, "received PROOF before HELLO"
         try:
             handshake.verify(frame[4], dialer=True)
             handshake.agree()
@@ -329,7 +329,7 @@ class ServerConnection(FrameStream):
             RaftlogError: The handler rejects the peer.
         """
         peer = self._handshake.peer
-        assert peer is not None, "a proof before a hello"
+        assert peer is not None, "received PROOF before HELLO"
         self.peer = peer
         self.client = client
         self.rpc_version = self._handshake.version
@@ -348,9 +348,9 @@ class ServerConnection(FrameStream):
         """
         logins = self._server.logins
         if logins is None:
-            raise Busy("the broker is starting, and does not know the users yet")
+            raise Busy("the broker is starting and has not loaded its users yet")
         if role != "client":
-            raise AuthenticationFailed(f"a {role} has to know the cluster's secret")
+            raise AuthenticationFailed(f"a {role} cannot log in as a user: it must know the cluster's secret")
         mechanism = logins.find(user)[0] if user else OAUTHBEARER
         self._attempt = logins.begin(mechanism, host=self.host, is_encrypted=self.is_private)
         self._handshake.ask_for_login(mechanism)
@@ -359,17 +359,19 @@ class ServerConnection(FrameStream):
 
     def _on_login(self, frame: Frame) -> None:
         if frame[0] != Kind.LOGIN:
-            raise ProtocolError(f"expected a message of a login, got a frame of kind {frame[0]}")
+            raise ProtocolError(f"expected a login message, got a frame of kind {frame[0]}")
         self._on_frame = self._on_early
         self._logging_in = self._loop.create_task(self._answer_login(decode_proof(frame[4])))
 
     def _on_early(self, frame: Frame) -> None:
-        raise ProtocolError(f"a frame of kind {frame[0]} before the last one was answered")
+        raise ProtocolError(
+            f"received a frame of kind {frame[0]} before the previous login message was answered"
+        )
 
     async def _answer_login(self, message: bytes) -> None:
         attempt, logins = self._attempt, self._server.logins
-        assert attempt is not None, "a message before the hello"
-        assert logins is not None, "a login without users"
+        assert attempt is not None, "received LOGIN before HELLO"
+        assert logins is not None, "a login began without an authenticator"
         try:
             answer = await attempt.step(message)
             if self._closing:
@@ -399,7 +401,9 @@ class ServerConnection(FrameStream):
     def _on_message(self, frame: Frame) -> None:
         kind, api, version, correlation, header, payload = frame
         if version != self.rpc_version:
-            raise ProtocolError(f"frame of rpc version {version}; {self.rpc_version} was agreed")
+            raise ProtocolError(
+                f"received a frame of rpc version {version}, but version {self.rpc_version} was negotiated"
+            )
         quotas = self._server.quotas
         began = quotas.clock() if quotas.is_set else None
         if len(header) > HEADER_BYTES_MAX and not self.client.is_trusted:
@@ -409,7 +413,7 @@ class ServerConnection(FrameStream):
         elif kind == _ONE_WAY:
             self._on_one_way(api, header, payload)
         else:
-            raise ProtocolError(f"unexpected frame of kind {kind} from the dialing side")
+            raise ProtocolError(f"unexpected frame of kind {kind} from the client")
         if began is not None:
             # Settling tasks writes their results, so it counts as producing.
             if api in (ProduceRequest.api, SettleTasksRequest.api):
@@ -418,7 +422,7 @@ class ServerConnection(FrameStream):
 
     def _refuse_long(self, kind: int, api: int, correlation: int, size: int) -> None:
         """Reject a request whose header is too large to decode quickly."""
-        message = f"a request has at most {HEADER_BYTES_MAX} bytes besides its records, and this one {size}"
+        message = f"a request may have at most {HEADER_BYTES_MAX} bytes excluding its records, got {size}"
         if kind != _REQUEST:
             raise ProtocolError(message)
         self._respond(_ERROR, api, correlation, encode_error(ConfigError(message)), ())
@@ -435,13 +439,13 @@ class ServerConnection(FrameStream):
         decoder = _REQUEST_DECODERS.get(api)
         if decoder is None:
             software = self._handshake.hello.software
-            error = IncompatibleVersion(f"no rpc has number {api} in raftlog {software}")
+            error = IncompatibleVersion(f"rpc number {api} is not supported by raftlog {software}")
             self._respond(_ERROR, api, correlation, encode_error(error), ())
             return
         try:
             request = decoder.decode(header)
         except UNDECODABLE as cause:
-            raise ProtocolError(f"invalid request of rpc {api}: {cause}") from cause
+            raise ProtocolError(f"invalid request for rpc {api}: {cause}") from cause
         size = REQUEST_BYTES + PREFIX_BYTES + len(header) + len(payload)
         self.in_flight_bytes += size
         self._server.budget.used += size
@@ -456,7 +460,7 @@ class ServerConnection(FrameStream):
         except Exception as bug:  # noqa: BLE001 - a bug must not take the connection down
             self._report("on_request", bug)
             if not reply.is_done:
-                reply.fail(RaftlogError(f"internal error of the broker: {bug!r}"))
+                reply.fail(RaftlogError(f"internal error in the broker: {bug!r}"))
 
     def _on_one_way(self, api: int, header: memoryview, payload: memoryview) -> None:
         try:
@@ -648,7 +652,9 @@ class RpcServer:
             peer = connection.peer
             if peer.role == "broker" and peer.broker_id == broker_id and peer.incarnation < incarnation:
                 logger.warning("closed %s: incarnation %d has connected", peer, incarnation)
-                connection.close(StaleIncarnation(f"{peer} was shut out by its incarnation {incarnation}"))
+                connection.close(
+                    StaleIncarnation(f"{peer} was fenced by its newer incarnation {incarnation}")
+                )
 
     def _begin_handshake(self, connection: ServerConnection) -> None:
         """Register a connection that is starting its handshake.
@@ -663,12 +669,14 @@ class RpcServer:
             now = self.runtime.clock_s()
             if now >= self._quiet_until:
                 logger.warning(
-                    "closed %d connections, the last one from %s: too many wait in their handshakes",
+                    "closed %d connections, the last one from %s: too many handshakes are in progress",
                     self._given_way,
                     silent.remote,
                 )
                 self._given_way, self._quiet_until = 0, now + _REPORT_S
-            silent.close(ProtocolError("too many handshakes, and this one was silent for longest"))
+            silent.close(
+                ProtocolError("too many handshakes are in progress, and this one had been silent the longest")
+            )
         self._handshaking[connection] = None
 
     def _continue_handshake(self, connection: ServerConnection) -> None:

@@ -165,7 +165,7 @@ class ServerTls:
                     await self._renew_or_keep()
                     self._checked_s, self._checked_for = time.monotonic(), asks
             is_due = self._checked_for != self._asks  # Repeat if the setting changed during the reload.
-        assert self._context is not None, "it was made"
+        assert self._context is not None, "the context must have been created by now"
         return self._context
 
     async def expires_ms(self) -> int:
@@ -197,7 +197,7 @@ class ServerTls:
                 raise
             if str(error) != self._complaint:
                 self._complaint = str(error)
-                logger.warning("%s cannot be used, the former certificate stays: %s", self._files, error)
+                logger.warning("%s cannot be used, keeping the previous certificate: %s", self._files, error)
 
     async def _renew(self) -> None:
         """Rebuild the SSL context if the certificate is due for renewal, or if a file or setting has changed.
@@ -228,7 +228,7 @@ class ServerTls:
             else:
                 context.load_verify_locations(self._files.authority)
         if self._made_from and self._files != CertificateFiles():
-            logger.info("%s: read again, for connections from now on", self._files)
+            logger.info("%s: reloaded for new connections", self._files)
         self._own, self._context = own, context
         self._made_from, self._made_s = made_from, time.time()
 
@@ -273,7 +273,7 @@ def _expiry_of(path: str) -> int:
 
 
 def _refuse_password() -> str:
-    raise ValueError("the key has a password: store it without one, readable for its owner alone")
+    raise ValueError("the key is protected by a password: store it without one, readable only by its owner")
 
 
 class ClientTls:
@@ -350,12 +350,15 @@ def untrusted(error: ssl.SSLCertVerificationError, host: str, port: int) -> Untr
     elif code == _NOT_YET_VALID:
         what, hint = "is not valid yet", "compare the clocks of both machines"
     elif code in _OTHER_HOST:
-        what = f"is not for {host!r}"
-        hint = "connect by a name that is in the certificate, or give the broker a certificate with this one"
+        what = f"is not valid for {host!r}"
+        hint = (
+            "connect using a name that is in the certificate, or give the broker a certificate for this name"
+        )
     else:
         what = f"was not signed by an authority that this client trusts ({error.verify_message})"
         hint = (
-            "`raftlog ca` prints that of the cluster's authority: name its file as ca_file or RAFTLOG_CA_FILE"
+            "`raftlog ca` prints the certificate of the cluster's authority: save it to a file, and set "
+            "ca_file or RAFTLOG_CA_FILE to that file"
         )
     return UntrustedCertificate(f"the certificate of {host}:{port} {what}", hint=hint)
 

@@ -170,7 +170,7 @@ class TunnelEnd(asyncio.Transport):
 
     def _send_messages(self) -> None:
         """Send the messages that are due and can be sent now."""
-        raise AssertionError("subclasses define this")
+        raise AssertionError("subclasses must implement this method")
 
     def _begin(self, protocol: StreamProtocol) -> None:
         self._protocol = protocol
@@ -242,7 +242,7 @@ class TunnelEnd(asyncio.Transport):
         """
         number = message.number
         if not self._expected <= number < self._expected + 2 * CALLS_MAX or number in self._out_of_order:
-            raise ProtocolError(f"tunnel message {number} came when {self._expected} was expected")
+            raise ProtocolError(f"received tunnel message {number}, expected {self._expected}")
         self._out_of_order[number] = message
         while not self._ended and (following := self._out_of_order.pop(self._expected, None)) is not None:
             self._expected += 1
@@ -251,7 +251,8 @@ class TunnelEnd(asyncio.Transport):
     def _accept(self, message: Message) -> None:
         if not self._read_by_peer <= message.read <= self._sent:
             raise ProtocolError(
-                f"the peer of a tunnel says that it has read {message.read} bytes, but {self._sent} were sent"
+                f"the peer of a tunnel claims to have read {message.read} bytes, but only {self._sent} "
+                "were sent"
             )
         self._read_by_peer = message.read
         if message.data:
@@ -299,5 +300,5 @@ class TunnelEnd(asyncio.Transport):
 
 def as_protocol(made: Any) -> StreamProtocol:
     """Assert that a protocol factory returned a stream protocol, and return that protocol."""
-    assert isinstance(made, asyncio.Protocol | asyncio.BufferedProtocol), "a tunnel carries a stream of bytes"
+    assert isinstance(made, asyncio.Protocol | asyncio.BufferedProtocol), "a tunnel needs a stream protocol"
     return made

@@ -70,7 +70,9 @@ class Tunnels:
 def _refusal(tunnel: bytes) -> bytes:
     """Build the response that rejects a new tunnel. The client sees it as a rejected handshake."""
     logger.warning("refused a connection: %d tunnels are open", TUNNELS_MAX)
-    error = Busy(f"{TUNNELS_MAX} clients already reach the broker through calls of its actor")
+    error = Busy(
+        f"the broker already has the maximum of {TUNNELS_MAX} connections through calls of its actor"
+    )
     head = encode_head(Kind.REFUSED, 0, HANDSHAKE_VERSION, 0, encode_error(error))
     return Message(tunnel, 0, 0, END, head).encode()
 

@@ -38,13 +38,15 @@ def enter(current: ConfState, voters: Iterable[int], learners: Iterable[int], ve
     if not new_voters:
         raise ConfigError("a group needs at least one voter")
     if len(set(together)) != len(together) or min(together) < 1:
-        raise ConfigError(f"voters {new_voters} and learners {new_learners}: each id once, and above 0")
+        raise ConfigError(
+            f"replica ids must be unique and above 0, got voters {new_voters} and learners {new_learners}"
+        )
     strangers = set(new_voters) - current.members
     if strangers:
         raise ConfigError(f"replicas {sorted(strangers)} must be learners before they become voters")
     if new_voters == tuple(sorted(current.voters)):
         if new_learners == tuple(sorted(current.learners)) and version == current.version:
-            raise ConfigError("that is the configuration in force")
+            raise ConfigError("the requested configuration is already in effect")
         return ConfState(new_voters, new_learners, version=version)
     still_voting = set(current.voters)
     return ConfState(

@@ -63,10 +63,10 @@ class RaftConfig:
             "uncommitted_bytes_max",
         ):
             if getattr(self, name) < 1:
-                raise ConfigError(f"{name} must be at least 1, not {getattr(self, name)}")
+                raise ConfigError(f"{name} must be at least 1, got {getattr(self, name)}")
         for name in ("rank_delay_ms", "quiet_after_ms", "cache_bytes_max"):
             if getattr(self, name) < 0:
-                raise ConfigError(f"{name} must not be negative, not {getattr(self, name)}")
+                raise ConfigError(f"{name} must not be negative, got {getattr(self, name)}")
         if self.heartbeat_ms >= self.election_timeout_ms:
             raise ConfigError(
                 f"heartbeat_ms ({self.heartbeat_ms}) must be below election_timeout_ms "

@@ -40,7 +40,7 @@ class ConfStack:
 
     def __init__(self, confs: Iterable[tuple[int, ConfState]]) -> None:
         self._stack = list(confs)
-        ensure(self._stack, "a replica starts from a configuration")
+        ensure(self._stack, "a replica needs an initial configuration")
         indexes = [index for index, _ in self._stack]
         ensure(indexes == sorted(set(indexes)), indexes)
         self.current: ConfState = self._stack[-1][1]

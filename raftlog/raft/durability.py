@@ -78,7 +78,7 @@ class Durability:
         """
         ensure(
             sequence <= self.last_sequence,
-            "never handed out",
+            "storage confirmed a sequence number that was never issued",
             sequence,
             self.last_sequence,
         )

@@ -41,7 +41,8 @@ def handle_append(node: Node, message: AppendRequest) -> None:
         shown_term = entries[shown - 1].term if shown else prev_term
         if log.term(prev_index + shown) not in (None, shown_term):
             raise LogDiverged(
-                f"entry {prev_index + shown} is committed here, and leader {message.sender} has another one"
+                f"entry {prev_index + shown} is committed here, but leader {message.sender} has a "
+                "different entry at that index"
             )
         prev_crc = entries[known - 1].crc if len(entries) >= known else UNKNOWN_CRC
         entries = entries[known:]
@@ -143,7 +144,10 @@ def acknowledge(node: Node) -> None:
 
 def restore(node: Node, snapshot: Snapshot, leader_time_ms: int) -> bool:
     """Install a snapshot that the host has stored durably (Raft section 7). See RawNode.restore."""
-    ensure(node.role is not Role.LEADER, "a leader has all that is committed")
+    ensure(
+        node.role is not Role.LEADER,
+        "a leader must not restore a snapshot, because it has all committed entries",
+    )
     log, index = node.log, snapshot.index
     fresh = index > log.commit and log.term(index) != snapshot.term
     if fresh:

@@ -23,7 +23,7 @@ def check_invariants(node: Node) -> None:
     assert node.last_hard_state.term <= node.term
     assert node.confs.current_index <= log.last_index
     if node.quiet:
-        assert node.leader, "a quiet node leads or has a leader"
+        assert node.leader, "a quiesced node must be the leader or have one"
         assert node.deadline_ms == NEVER
         assert node.log.commit == node.log.last_index
     if node.role is Role.LEADER:
@@ -45,7 +45,7 @@ def check_invariants(node: Node) -> None:
 def _check_invariants_of_leader(node: Node) -> None:
     log = node.log
     assert node.leader == node.id
-    assert node.durability.term == node.term, "a leader's own vote is durable before it counts"
+    assert node.durability.term == node.term, "a leader's own vote must be durable before it counts"
     assert log.term(max(node.term_start, log.first_index - 1)) == node.term
     assert node.progress.keys() == node.confs.current.members - {node.id}
     assert node.uncommitted_bytes == log.size_of(log.commit + 1, log.last_index + 1)

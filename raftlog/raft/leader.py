@@ -233,7 +233,12 @@ def handle_append_response(node: Node, message: AppendResponse) -> None:
         if progress.rejected(message.index, meet):
             node.replication_due = True
         return
-    ensure(message.index <= node.log.last_index, "beyond the log", message, node.log)
+    ensure(
+        message.index <= node.log.last_index,
+        "a follower acknowledged an index beyond the end of the log",
+        message,
+        node.log,
+    )
     news = progress.acknowledged(message.index)
     if progress.state is PROBE:
         # A lower index would be a stale response, not the one to this probe.

@@ -21,20 +21,22 @@ def require_leader(node: Node) -> None:
     The error does not name a leader, because clients expect a broker id and the core knows only replica ids.
     """
     if node.role is not LEADER:
-        raise NotLeader(f"replica {node.id} does not lead in term {node.term}", leader=None, term=node.term)
+        raise NotLeader(
+            f"replica {node.id} is not the leader in term {node.term}", leader=None, term=node.term
+        )
 
 
 def propose(node: Node, kind: int, payload: Buffer, leader_time_ms: int, head: bytes = b"") -> Entry:
     """Append one entry as leader (see RawNode.propose)."""
     require_leader(node)
-    ensure(kind != CONF, "configurations change through propose_conf")
+    ensure(kind != CONF, "configuration changes must use propose_conf")
     if node.transfer_to:
         raise Busy(f"leadership is being transferred to replica {node.transfer_to}")
     size = FRAME_HEADER_BYTES + len(head) + len(payload)
     limit = node.config.uncommitted_bytes_max
     if node.uncommitted_bytes and node.uncommitted_bytes + size > limit:
         raise Busy(
-            f"{node.uncommitted_bytes} bytes are uncommitted; {size} more would pass the limit of {limit}"
+            f"{node.uncommitted_bytes} bytes are uncommitted; {size} more would exceed the limit of {limit}"
         )
     return append_entry(node, kind, payload, leader_time_ms, head)
 
@@ -52,9 +54,9 @@ def propose_conf(
     if node.transfer_to:
         raise Busy(f"leadership is being transferred to replica {node.transfer_to}")
     if node.log.commit < node.term_start:
-        raise Busy("this leader has committed nothing in its term yet")
+        raise Busy("this leader has not committed an entry in its term yet")
     if not node.conf_settled:
-        raise Busy("a configuration change is under way")
+        raise Busy("a configuration change is already in progress")
     conf = enter(node.confs.current, voters, learners, version)
     return append_entry(node, CONF, encode_conf(conf), leader_time_ms)
 

@@ -99,7 +99,7 @@ class RawNode:
             LogDiverged: The sender's log differs from this one where Raft guarantees that they match.
         """
         node = self._node
-        ensure(message.to == node.id, "came to another replica", message, node.id)
+        ensure(message.to == node.id, "a message was delivered to the wrong replica", message, node.id)
         if now_ms > node.now_ms:
             node.now_ms = now_ms
         rested = node.quiet

@@ -25,7 +25,7 @@ def begin(node: Node, to: int) -> None:
     if to == node.id:
         return
     if to not in node.progress or not is_voter(node.confs.current, to):
-        raise ConfigError(f"replica {to} is not a voter of this group, or not known")
+        raise ConfigError(f"cannot transfer leadership to replica {to}: it is not a voter of this group")
     node.wake()
     node.transfer_to = to
     node.transfer_told_ms = 0

@@ -68,7 +68,7 @@ LATENCY_BOUNDARIES_S: Final = (
 # -- broker metrics: throughput ------------------------------------------------------------------------------
 
 PRODUCED_RECORDS = Metric(
-    "raftlog_produced_records_total", Kind.COUNTER, "Records appended by leaders of this broker.", ("topic",)
+    "raftlog_produced_records_total", Kind.COUNTER, "Records appended by leaders on this broker.", ("topic",)
 )
 PRODUCED_BYTES = Metric(
     "raftlog_produced_bytes_total", Kind.COUNTER, "Bytes of record batches appended by leaders.", ("topic",)
@@ -79,29 +79,31 @@ FETCHED_BYTES = Metric(
 CONSUMED_RECORDS = Metric(
     "raftlog_group_consumed_records_total",
     Kind.COUNTER,
-    "Records that consumer groups have passed with their committed offsets.",
+    "Records consumed by consumer groups, according to their committed offsets.",
     ("group", "topic"),
 )
 PRODUCED_BATCHES = Metric("raftlog_produced_batches_total", Kind.COUNTER, "Batches appended by leaders.")
 FETCHES = Metric("raftlog_fetches_total", Kind.COUNTER, "Fetches answered.")
-JOURNAL_SYNCS = Metric("raftlog_journal_syncs_total", Kind.COUNTER, "Writes of the journal that were synced.")
+JOURNAL_SYNCS = Metric(
+    "raftlog_journal_syncs_total", Kind.COUNTER, "Writes to the journal (WAL) that were synced."
+)
 REQUEST_ERRORS = Metric(
     "raftlog_request_errors_total",
     Kind.COUNTER,
-    "Requests answered with an error, by its name. Busy: the broker is overloaded.",
+    "Requests answered with an error, by error name. Busy means that the broker is overloaded.",
     ("error",),
 )
 REFUSALS = Metric(
     "raftlog_refusals_total",
     Kind.COUNTER,
-    "What users asked for and may not do, by operation.",
+    "User requests that were denied for lack of permission, by operation.",
     ("operation",),
 )
-FAILED_LOGINS = Metric("raftlog_failed_logins_total", Kind.COUNTER, "Logins of users that failed.")
+FAILED_LOGINS = Metric("raftlog_failed_logins_total", Kind.COUNTER, "Failed user logins.")
 THROTTLED = Metric(
     "raftlog_throttled_seconds_total",
     Kind.COUNTER,
-    "For how long connections were not read, because their clients had used more than their quotas.",
+    "Time for which connections were paused because their clients had exceeded their quotas.",
 )
 TRANSACTIONS = Metric(
     "raftlog_transactions_total",
@@ -123,7 +125,7 @@ FETCH_SECONDS = Metric(
     "Time from when a fetch has something to return until it is answered (a sample).",
 )
 SYNC_SECONDS = Metric(
-    "raftlog_journal_sync_seconds", Kind.HISTOGRAM, "Time to write to the journal and sync (a sample)."
+    "raftlog_journal_sync_seconds", Kind.HISTOGRAM, "Time to write and sync the journal (WAL) (a sample)."
 )
 LOOP_DELAY = Metric(
     "raftlog_loop_delay_seconds",
@@ -136,9 +138,10 @@ LOOP_DELAY = Metric(
 REPLICAS = Metric(
     "raftlog_replicas",
     Kind.GAUGE,
-    "Replicas of topics that run on this broker; while it drains, also its vote on the metadata.",
+    "Topic replicas running on this broker. A draining broker also counts its metadata replica while that "
+    "is a voter.",
 )
-LEADERS = Metric("raftlog_leaders", Kind.GAUGE, "Replicas on this broker that lead.")
+LEADERS = Metric("raftlog_leaders", Kind.GAUGE, "Replicas on this broker that are leaders.")
 UNDER_REPLICATED = Metric(
     "raftlog_under_replicated_partitions",
     Kind.GAUGE,
@@ -147,7 +150,7 @@ UNDER_REPLICATED = Metric(
 LEADERLESS = Metric(
     "raftlog_leaderless_replicas",
     Kind.GAUGE,
-    "Replicas on this broker that have known no leader for two samples.",
+    "Replicas on this broker that have had no known leader for two consecutive samples.",
 )
 OUT_OF_SERVICE = Metric(
     "raftlog_out_of_service_replicas",
@@ -166,15 +169,20 @@ JOURNAL_BYTES = Metric("raftlog_journal_pending_bytes", Kind.GAUGE, "Bytes appen
 JOURNAL_AGE = Metric(
     "raftlog_journal_pending_seconds",
     Kind.GAUGE,
-    "How long the oldest append has waited for the disk; 0: none is waiting.",
+    "How long the oldest pending append has waited for the disk, or 0 if none is pending.",
 )
 UNCOMMITTED = Metric(
-    "raftlog_uncommitted_entries", Kind.GAUGE, "Entries of leaders on this broker that are not committed."
+    "raftlog_uncommitted_entries", Kind.GAUGE, "Uncommitted log entries of the leaders on this broker."
 )
-REQUEST_BYTES = Metric("raftlog_request_bytes", Kind.GAUGE, "Bytes of requests that are not answered yet.")
-WAITING_FETCHES = Metric("raftlog_waiting_fetches", Kind.GAUGE, "Fetches that wait for records.")
+REQUEST_BYTES = Metric(
+    "raftlog_request_bytes", Kind.GAUGE, "Bytes of requests that have not been answered yet."
+)
+WAITING_FETCHES = Metric("raftlog_waiting_fetches", Kind.GAUGE, "Fetches that are waiting for records.")
 CONNECTIONS = Metric(
-    "raftlog_connections", Kind.GAUGE, "Open connections, by the role of the dialing side.", ("role",)
+    "raftlog_connections",
+    Kind.GAUGE,
+    "Open connections, by the role of the peer that opened them.",
+    ("role",),
 )
 OPEN_TRANSACTIONS = Metric(
     "raftlog_open_transactions", Kind.GAUGE, "Open transactions of coordinators on this broker."
@@ -182,7 +190,8 @@ OPEN_TRANSACTIONS = Metric(
 GROUP_LAG = Metric(
     "raftlog_group_lag_records",
     Kind.GAUGE,
-    "Records between a group's committed offset, or the first one, and the end of the partition.",
+    "Records between a group's committed offset (or the log start, if it has none) and the end of the "
+    "partition.",
     ("group", "topic", "partition"),
 )
 QUEUE_TASKS = Metric(
@@ -192,24 +201,28 @@ QUEUE_TASKS = Metric(
     ("topic", "group", "state"),
 )
 QUEUE_FINISHED = Metric(
-    "raftlog_queue_finished_total", Kind.COUNTER, "Tasks finished, in any way.", ("topic", "group")
+    "raftlog_queue_finished_total",
+    Kind.COUNTER,
+    "Tasks finished, whatever their outcome.",
+    ("topic", "group"),
 )
 QUEUE_FAILED = Metric(
     "raftlog_queue_failed_total",
     Kind.COUNTER,
-    "Attempts that failed, by reason: error (the worker says so), worker (it is gone) or time (the limit).",
+    "Failed task attempts, by reason: error (reported by the worker), worker (the worker was lost) or "
+    "time (the time limit was exceeded).",
     ("topic", "group", "reason"),
 )
 DEAD_LETTERS = Metric(
     "raftlog_dead_letters",
     Kind.GAUGE,
-    "Tasks and records of a topic that have failed for good, and were neither retried nor removed.",
+    "Tasks and records of a topic that have failed permanently, and were neither retried nor removed.",
     ("topic",),
 )
 MEMORY = Metric(
     "raftlog_memory_bytes",
     Kind.GAUGE,
-    "What the broker takes in memory: the whole process, and log entries as a part of it.",
+    "The broker's memory use: of the whole process, and of the log entries within it.",
     ("of",),
 )
 DISK_FREE = Metric("raftlog_disk_free_bytes", Kind.GAUGE, "Free bytes on the device of the data directory.")
@@ -219,30 +232,33 @@ ARCHIVE_ERRORS = Metric("raftlog_archive_errors_total", Kind.COUNTER, "Writes to
 ARCHIVE_MISSING = Metric(
     "raftlog_archive_missing_objects",
     Kind.GAUGE,
-    "Objects that the archive has lost and nobody has written again yet.",
+    "Objects that are missing from the archive and have not been rewritten yet.",
 )
 ARCHIVE_REWRITTEN = Metric(
     "raftlog_archive_rewritten_total",
     Kind.COUNTER,
-    "Objects that the archive had lost, and brokers have written again.",
+    "Objects that were missing from the archive and that brokers have rewritten.",
 )
 ARCHIVE_AGE = Metric(
     "raftlog_archive_age_seconds",
     Kind.GAUGE,
-    "For how long the archive lacks what was acknowledged: that would be lost with all disks.",
+    "Seconds of acknowledged writes that are not in the archive yet, and would be lost with all disks.",
 )
 ARCHIVE_CUT_KNOWN = Metric(
     "raftlog_archive_cut_known",
     Kind.GAUGE,
-    "1 once the broker has had part in a cut. Until then the age of the archive counts from its start.",
+    "1 once the broker has taken part in an archive cut (cluster snapshot). Until then, the archive's age "
+    "is measured from the broker's start.",
 )
 ARCHIVE_HOLD = Metric(
     "raftlog_archive_hold_seconds",
     Kind.GAUGE,
-    "How long coordinators waited last while the cluster was saved.",
+    "How long coordinators were paused for the last archive cut (cluster snapshot).",
 )
 STORAGE_FAULT = Metric(
-    "raftlog_storage_fault", Kind.GAUGE, "1 while the device is full or has failed: nothing is acknowledged."
+    "raftlog_storage_fault",
+    Kind.GAUGE,
+    "1 while the device is full or has failed, so that no write is acknowledged.",
 )
 
 # -- cluster metrics, from the controller --------------------------------------------------------------------

@@ -100,7 +100,7 @@ def has_password(url: str) -> bool:
 def _split_secrets(address: str) -> tuple[str, list[str]]:
     """Return the redacted form of one address, and the secrets that were removed from it."""
     found = _ADDRESS.match(address)
-    assert found is not None, "every text matches"
+    assert found is not None, "the pattern matches every string"
     scheme, rest = found["scheme"] or "", found["rest"]
     is_path = scheme in ("", "file://") and rest.startswith("/") and not rest.startswith("//")
     login, at, place = ("", "", rest) if is_path else rest.rpartition("@")

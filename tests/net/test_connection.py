@@ -128,7 +128,7 @@ def test_an_answer_may_come_in_parts_each_of_which_frees_its_share(world: RpcWor
     world.until(lambda: len(told) == 3)
     assert told == [(produced(number), None) for number in range(3)]
     assert (server.in_flight_bytes, connection._pending) == (0, {})
-    with pytest.raises(AssertionError, match="after the whole"):
+    with pytest.raises(AssertionError, match="after the final one"):
         reply.part(produced(3), 0)
 
 

@@ -67,7 +67,7 @@ def test_who_cannot_log_in(world: RpcWorld) -> None:
     with pytest.raises(AuthenticationFailed, match="belongs to cluster"):
         log_in(world, local=LocalIdentity("c2", "client"))
     for role in ("broker", "controller"):
-        with pytest.raises(AuthenticationFailed, match="has to know the cluster's secret"):
+        with pytest.raises(AuthenticationFailed, match="must know the cluster's secret"):
             log_in(world, local=LocalIdentity("c1", role, broker_id=2, incarnation=9))
     server.logins = None
     with pytest.raises(Busy, match="starting"):
@@ -78,7 +78,7 @@ def test_who_cannot_log_in(world: RpcWorld) -> None:
 def test_a_broker_of_a_release_without_users(world: RpcWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     serve(world)
     monkeypatch.setattr(ServerConnection, "_begin_login", lambda *_: None)
-    with pytest.raises(IncompatibleVersion, match="knows no users"):
+    with pytest.raises(IncompatibleVersion, match="does not support user logins"):
         log_in(world)
 
 

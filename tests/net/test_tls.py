@@ -120,7 +120,7 @@ def test_a_cluster_that_requires_tls_refuses_others(run) -> None:
 @pytest.mark.parametrize(
     ("names", "age", "trusted", "message"),
     [
-        (["localhost"], timedelta(0), SECRET, "is not for '127.0.0.1'"),
+        (["localhost"], timedelta(0), SECRET, "is not valid for '127.0.0.1'"),
         (["127.0.0.1"], VALIDITY, SECRET, "has expired"),
         (["127.0.0.1"], -2 * CLOCK_SKEW, SECRET, "is not valid yet"),
         (
@@ -192,7 +192,7 @@ def test_files_are_read_again_when_they_change(
             write(tmp_path, second, key=first)
             for _ in range(3):
                 (await dial(server, by_old)).close()
-            assert caplog.text.count("the former certificate stays") == 1
+            assert caplog.text.count("keeping the previous certificate") == 1
             write(tmp_path, second)
             (await dial(server, by_new)).close()
             with pytest.raises(UntrustedCertificate):

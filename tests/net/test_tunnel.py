@@ -252,7 +252,7 @@ def _one_way() -> Any:
 def test_beyond_the_limit_of_clients_is_busy(world: TunnelWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tunnel_serve, "TUNNELS_MAX", 3)
     connections = [world.open() for _ in range(3)]
-    with pytest.raises(Busy, match="3 clients"):
+    with pytest.raises(Busy, match="maximum of 3 connections"):
         world.open()
     connections[0].close()
     world.sleep(1.0)
@@ -366,7 +366,7 @@ def test_auto_takes_actors_where_no_port_answers(
 def test_auto_stays_open_while_nobody_answers(world: TunnelWorld) -> None:
     network, _ = chosen(world, "auto")
     world.calls.down = True
-    with pytest.raises(ConnectionLost, match="neither ports nor actors"):
+    with pytest.raises(ConnectionLost, match="neither the ports nor the actors"):
         world.run("s", world.opening(network))
     assert network.transport == "auto"
     world.calls.down = False

@@ -56,11 +56,11 @@ def test_a_demoted_voter_votes_until_the_joint_phase_ends() -> None:
     ("voters", "learners", "why"),
     [
         ([], [1], "at least one voter"),
-        ([1, 1, 2], [], "each id once"),
-        ([1, 2], [2], "each id once"),
+        ([1, 1, 2], [], "must be unique and above 0"),
+        ([1, 2], [2], "must be unique and above 0"),
         ([0, 1], [], "above 0"),
         ([1, 2, 3, 4], [], "must be learners before"),
-        ([3, 2, 1], [], "configuration in force"),
+        ([3, 2, 1], [], "already in effect"),
     ],
 )
 def test_impossible_configurations_are_refused(voters: list[int], learners: list[int], why: str) -> None:
@@ -130,18 +130,18 @@ def test_one_change_at_a_time_and_none_before_the_no_op() -> None:
     assert leader.conf_settled
     leader.propose_conf([1, 2, 3], [4], 0)
     assert not leader.conf_settled
-    with pytest.raises(Busy, match="under way"):
+    with pytest.raises(Busy, match="already in progress"):
         leader.propose_conf([1, 2, 3], [], 0)
     cluster.settle()
     assert leader.conf_settled
     leader.propose_conf([1, 2], [], 0)
-    with pytest.raises(Busy, match="under way"):
+    with pytest.raises(Busy, match="already in progress"):
         leader.propose_conf([1, 2, 3], [], 0)
 
     fresh = Cluster(3)
     fresh.nodes[1].campaign(0)
     fresh.settle(only=lambda message: not isinstance(message, AppendResponse))
-    with pytest.raises(Busy, match="committed nothing"):
+    with pytest.raises(Busy, match="has not committed an entry"):
         fresh.nodes[1].propose_conf([1, 2], [], 0)
 
 

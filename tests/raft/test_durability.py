@@ -218,7 +218,7 @@ def test_sequences_are_confirmed_in_order_and_only_if_handed_out() -> None:
     durability = Durability(0, 0)
     assert durability.next_sequence(3, 1) == 1
     assert durability.next_sequence(5, 1) == 2
-    with pytest.raises(AssertionError, match="never handed out"):
+    with pytest.raises(AssertionError, match="never issued"):
         durability.confirm(3)
     durability.confirm(2)
     durability.confirm(1)

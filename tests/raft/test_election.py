@@ -497,5 +497,5 @@ def test_soft_state_is_told_once_per_change(cluster: Cluster) -> None:
 
 
 def test_messages_for_another_replica_are_a_fault_of_the_host(cluster: Cluster) -> None:
-    with pytest.raises(AssertionError, match="came to another replica"):
+    with pytest.raises(AssertionError, match="delivered to the wrong replica"):
         cluster.nodes[1].step(Heartbeat(2, 3, 1, 0), 0)

@@ -486,7 +486,7 @@ def test_stale_and_strange_answers_are_ignored() -> None:
     leader.progress[2].match = 1
     leader.step(AppendResponse(1, 2, 1, 0), cluster.now)  # an old answer: says nothing of the probe
     assert leader.progress[2].state is ProgressState.PROBE
-    with pytest.raises(AssertionError, match="beyond the log"):
+    with pytest.raises(AssertionError, match="beyond the end of the log"):
         leader.step(AppendResponse(1, 2, 1, 99), cluster.now)
 
 

@@ -108,7 +108,7 @@ class ArchiveUpkeep:
                     look_s = loop.time() + max(LOOK_S, _REQUEST_S * await self._look())
                 await self._remove_deleted()
             except RaftlogError as error:
-                logger.info("the archive is not looked after now: %s", error)
+                logger.info("archive maintenance failed and will be retried: %s", error)
 
     async def _look(self) -> int:
         """List the volume files in the archive, and pass each replica its part. Returns the number of listing

@@ -165,8 +165,8 @@ class DeletedTopics:
             if self._loop.time() >= deadline:
                 brokers = ", ".join(map(str, sorted(waiting)))
                 raise Busy(
-                    f"topic {name!r} was deleted, but broker {brokers} does not answer: if it is only cut "
-                    "off, it may still acknowledge records, which are lost with the topic",
+                    f"topic {name!r} was deleted, but broker {brokers} does not answer: if it is still "
+                    "running, it may acknowledge records that are lost with the topic",
                     indeterminate=True,
                 )
             await asyncio.gather(*map(self._ask, waiting))

@@ -49,10 +49,10 @@ async def run_housekeeping(broker_id: int, replicas: ReplicaTable) -> None:
             try:
                 await replica.run_housekeeping()
             except AssertionError as error:
-                replica.halt("cannot drop a part of its log", error)
+                replica.halt("cannot drop old log segments", error)
             except RaftlogError as error:
                 logger.warning(
-                    "broker %d: %s cannot drop a part of its log now: %s", broker_id, replica.name, error
+                    "broker %d: %s cannot drop old log segments now: %s", broker_id, replica.name, error
                 )
 
 
@@ -104,9 +104,7 @@ async def archive_partitions(replicas: ReplicaTable) -> None:
             await _work_once(busy, lambda replica: replica.archiving.run_if_due(), "archived")
         busy.clear()
         await _work_once(replicas, archive, "archived")
-        await _work_once(
-            replicas, lambda replica: replica.archiving.upkeep.run(), "looked after in the archive"
-        )
+        await _work_once(replicas, lambda replica: replica.archiving.upkeep.run(), "checked in the archive")
 
 
 async def _for_partitions(

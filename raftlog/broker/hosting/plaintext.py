@@ -56,4 +56,4 @@ async def end_plaintext(server: RpcServer, peers: Peers, kafka: KafkaPort | None
 def _close(server: RpcServer, *, brokers: bool) -> None:
     for connection in list(server.connections):
         if not connection.is_private and (brokers or connection.peer.role != "broker"):
-            connection.close(TlsRequired("the cluster takes no connections without TLS any more"))
+            connection.close(TlsRequired("the cluster no longer accepts connections without TLS"))

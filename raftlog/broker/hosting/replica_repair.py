@@ -256,7 +256,7 @@ class ReplicaRepair:
             raise NotLeader("the metadata group has no leader yet", leader=None, term=0)
         if not is_only or not await self._damage.leave_out(damage, spec.replica_id):
             return False
-        what = f"goes on without some records, which no other replica has: {damage.message}"
+        what = f"continues without some records that no other replica has: {damage.message}"
         self._log(logging.ERROR, "records_missing", spec.replica_id, what)
         replica = self._replicas.by_id.get(spec.replica_id)
         if replica is not None:
@@ -306,7 +306,9 @@ class ReplicaRepair:
         if self._dropped_below > index and self._replicas.by_id.get(spec.replica_id) is None:
             begun = await self._begin_behind(spec, self._dropped_below - 1)
             if begun is False:
-                self.replace(spec, f"the others begin with entry {self._dropped_below}: {damage.message}")
+                self.replace(
+                    spec, f"the other replicas' logs begin at entry {self._dropped_below}: {damage.message}"
+                )
             elif begun is None:
                 self._notes[spec.replica_id] = f"waits for a peer's snapshot: {damage.message}"
             return bool(begun)
@@ -338,7 +340,9 @@ class ReplicaRepair:
         try:
             answer, payload = await self._router.ask_for_bytes(broker_id, request, timeout=_ASK_TIMEOUT_S)
         except RaftlogError as error:
-            logger.debug("broker %d cannot ask broker %d: %s", self._broker_id, broker_id, error)
+            logger.debug(
+                "broker %d: repair request to broker %d failed: %s", self._broker_id, broker_id, error
+            )
             return memoryview(b"")
         self._dropped_below = max(self._dropped_below, answer.first_index)
         return memoryview(payload)
@@ -396,7 +400,9 @@ class ReplicaRepair:
                 if not payload or not len(data) < answer.total <= SNAPSHOT_BYTES_MAX:
                     return bytes(data)
         except RaftlogError as error:
-            logger.debug("broker %d cannot ask broker %d: %s", self._broker_id, broker_id, error)
+            logger.debug(
+                "broker %d: repair request to broker %d failed: %s", self._broker_id, broker_id, error
+            )
             return b""
 
     async def _do_without(self, spec: ReplicaSpec, index: int) -> bool:
@@ -422,7 +428,7 @@ class ReplicaRepair:
     async def serve_log_frames(self, request: LogFramesRequest) -> tuple[LogFramesResponse, bytes]:
         """Return log entries to a broker that is repairing its replica."""
         if not (0 < request.index < 1 << 64 and 0 <= request.prev_crc < 1 << 32):
-            raise ProtocolError(f"no log has such entries: {request}")
+            raise ProtocolError(f"index or prev_crc is out of range: {request}")
         bytes_max = min(request.bytes_max, FRAMES_BYTES_MAX)
         first_index = 0
         for replica_id in self._damage.replicas_of(request.topic_id, request.partition):
@@ -436,7 +442,7 @@ class ReplicaRepair:
     async def serve_snapshot(self, request: SnapshotBytesRequest) -> tuple[SnapshotBytesResponse, bytes]:
         """Return a chunk of a snapshot to a broker that is repairing its replica."""
         if not (0 < request.index < 1 << 64 and 0 <= request.position < SNAPSHOT_BYTES_MAX):
-            raise ProtocolError(f"no log has such a snapshot: {request}")
+            raise ProtocolError(f"snapshot index or position is out of range: {request}")
         for replica_id in self._damage.replicas_of(request.topic_id, request.partition):
             data, total = await self._damage.read_snapshot_chunk(
                 replica_id, request.index, request.position, max(0, min(request.bytes_max, CHUNK_BYTES))

@@ -79,7 +79,9 @@ class ReplicaTable:
         """
         found = self.find(topic_id, partition)
         if not isinstance(found, PartitionReplica):
-            raise InvalidTopic(f"topic {found.log.spec.topic!r} is internal: brokers alone read and write it")
+            raise InvalidTopic(
+                f"topic {found.log.spec.topic!r} is internal: only brokers can read and write it"
+            )
         return found
 
     def upkeeps(self) -> dict[tuple[bytes, int], VolumeUpkeep]:
@@ -113,7 +115,7 @@ class ReplicaTable:
         """
         found = self.find(topic_id, partition)
         if not isinstance(found, PartitionReplica | GroupReplica):
-            raise InvalidTopic(f"{found.name} takes no markers")
+            raise InvalidTopic(f"{found.name} does not accept transaction markers")
         return found
 
     def coordinators(self) -> list[TransactionReplica]:

@@ -124,7 +124,7 @@ def storage(broker_id: int, fault: RaftlogError | None) -> None:
             logger,
             logging.WARNING,
             "storage_recovered",
-            "broker %d: its storage takes writes again",
+            "broker %d: storage accepts writes again",
             broker_id,
             broker=broker_id,
         )

@@ -238,7 +238,7 @@ class _LocalReply:
             self.answer.set_result((response, payload))
 
     def part(self, response: Struct, size: int) -> None:
-        raise AssertionError("only Produce requests are answered in parts, and those do not come this way")
+        raise AssertionError("only Produce requests are answered in parts, and they are not routed locally")
 
     def fail(self, error: RaftlogError) -> None:
         if not self.answer.done():

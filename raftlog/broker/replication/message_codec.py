@@ -98,7 +98,9 @@ def decode_messages(frame: RaftMessages, payload: memoryview) -> list[t.Message]
     """
     lengths = frame.lengths
     if sum(lengths) != len(payload) or (lengths and min(lengths) < 0):
-        raise ProtocolError(f"entries of {lengths} bytes announced, {len(payload)} came")
+        raise ProtocolError(
+            f"the header announces entries of {lengths} bytes, but the payload has {len(payload)} bytes"
+        )
     messages: list[t.Message] = []
     position = appends = 0
     try:
@@ -113,7 +115,9 @@ def decode_messages(frame: RaftMessages, payload: memoryview) -> list[t.Message]
     except (LookupError, msgspec.ValidationError) as error:
         raise ProtocolError(f"malformed Raft message: {error!r}") from error
     if appends != len(lengths):
-        raise ProtocolError(f"entries of {len(lengths)} messages announced, {appends} came")
+        raise ProtocolError(
+            f"the header has entry lengths for {len(lengths)} append requests, but contains {appends}"
+        )
     return messages
 
 

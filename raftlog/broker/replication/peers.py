@@ -422,11 +422,14 @@ class Peers:
             if down.is_set():
                 bulk.close()
                 raise ConnectionLost(
-                    f"the first connection to broker {broker_id} broke during the second's making"
+                    f"the control connection to broker {broker_id} broke while the bulk connection was "
+                    "being opened"
                 )
             if bulk.peer.incarnation != control.peer.incarnation:
                 bulk.close()
-                raise ConnectionLost(f"broker {broker_id} was started anew between the two connections")
+                raise ConnectionLost(
+                    f"broker {broker_id} restarted while the two connections were being opened"
+                )
         except BaseException:  # This includes cancellation, because one connection alone is of no use.
             control.close()
             raise

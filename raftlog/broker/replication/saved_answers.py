@@ -68,7 +68,7 @@ class SavedAnswers:
         waiting, now_s = self._waiting, asyncio.get_running_loop().time()
         while waiting and waiting[0][1] <= now_s:
             _, _, done, _ = waiting.popleft()
-            done(None, RequestTimeout("the archive does not have it yet"))
+            done(None, RequestTimeout("the write has not reached the archive yet"))
 
     def fail(self, error: RaftlogError) -> None:
         """Fail all waiting responses, because this replica is no longer the leader and their data may never
