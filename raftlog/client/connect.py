@@ -69,19 +69,24 @@ def start(options: StartOptions) -> Log:
 def _check_options(options: StartOptions) -> None:
     """Reject invalid options before Ray is started, and warn about options that are probably mistakes."""
     if options.tls not in (None, "auto"):
-        raise ConfigError(f"tls={options.tls!r}: there is only 'auto'")
+        raise ConfigError(f"tls must be 'auto' or None, got {options.tls!r}")
     name: object = options.name
     if not isinstance(name, str):
-        raise ConfigError(f"name={name!r}: the first argument is the cluster's name, which is a text")
+        raise ConfigError(
+            f"name (the first argument, which is the cluster's name) must be a string, got {name!r}"
+        )
     if options.brokers:
         check_count(options.brokers, "brokers")
     check_count(options.brokers_per_node, "brokers_per_node")
     if "/" in name:
         logger.warning(
-            "%r is taken as the cluster's name, and not as data_dir or archive", shown_address(name)
+            "%r is used as the cluster's name; if you meant a path or URL, pass it as data_dir or archive",
+            shown_address(name),
         )
     if options.ephemeral and options.data_dir and Path(options.data_dir) != Environment.read().data_dir:
-        logger.warning("an ephemeral cluster keeps nothing in %s: its data goes with it", options.data_dir)
+        logger.warning(
+            "an ephemeral cluster keeps nothing in %s: its data is deleted when it stops", options.data_dir
+        )
 
 
 def _check_environment(call: str, name: str) -> None:
@@ -96,12 +101,12 @@ def _check_environment(call: str, name: str) -> None:
     if servers:
         raise ConfigError(
             f"RAFTLOG_SERVERS names a cluster at {shown_address(servers)}, but {call}() works only on the "
-            "Ray that is here",
-            hint="raftlog.connect() uses that cluster; unset the variable for one that is here",
+            "local Ray cluster",
+            hint="call raftlog.connect() to use that cluster, or unset the variable to use a local one",
         )
     if name == "default" != environment.cluster:
         logger.warning(
-            "%s() works on cluster 'default', and not on %r, which RAFTLOG_CLUSTER names for connect()",
+            "%s() acts on cluster 'default', not on %r; RAFTLOG_CLUSTER applies only to connect()",
             call,
             environment.cluster,
         )
@@ -176,7 +181,7 @@ def find_as_user(
         ConfigError, AuthenticationFailed, ConnectionLost, RequestTimeout: See :func:`raftlog.connect`.
     """
     if check_timeout(timeout) is None:
-        raise ConfigError("timeout=None: how many seconds may it take to find the cluster?")
+        raise ConfigError("timeout must be the number of seconds allowed for finding the cluster, got None")
     environment = Environment.read()
     is_user = password is not None or ca_file is not None
     if servers is None and environment.servers:
@@ -190,7 +195,7 @@ def find_as_user(
     if servers is None and user is None and token is None:
         if not is_user:
             return None
-        raise ConfigError("password= and ca_file= are for users: give servers= or user= too")
+        raise ConfigError("password= and ca_file= require servers= or user= as well")
     check_credentials(user, password, token)
     authority = _read_authority(ca_file or environment.ca_file)
     credentials = Credentials(user or "", password or "", _hashable(token), authority)
@@ -205,7 +210,7 @@ def find_as_user(
     else:
         addresses = parse_servers(servers)
         if transport not in (None, "streams"):
-            raise ConfigError(f"transport={transport!r} needs Ray, and not servers=")
+            raise ConfigError(f"transport={transport!r} needs Ray and cannot be combined with servers=")
         known = name or ",".join(f"{host}:{port}" for host, port in addresses)
         found = Bootstrap(known, "", b"", addresses, credentials=credentials)
     cluster_id = io_thread().call(reach(found, timeout))
@@ -216,7 +221,7 @@ def warn_of_unused_name(name: str | None, environment: Environment) -> None:
     """Warn if the caller named a cluster that will be ignored because RAFTLOG_SERVERS takes precedence."""
     if environment.servers and name not in (None, "default", environment.cluster):
         logger.warning(
-            "cluster %r is not looked for: RAFTLOG_SERVERS names the one at %s",
+            "the cluster name %r is ignored, because RAFTLOG_SERVERS selects the cluster at %s",
             name,
             shown_address(environment.servers),
         )
@@ -237,7 +242,7 @@ def _read_authority(ca_file: str | Path | None) -> bytes | None:
         authority = Path(ca_file).read_bytes()
         trust(authority)
     except ValueError as error:
-        raise ConfigError(f"ca_file={str(ca_file)!r} has no valid certificates in PEM") from error
+        raise ConfigError(f"ca_file={str(ca_file)!r} contains no valid certificates in PEM format") from error
     except OSError as error:
         raise ConfigError(f"ca_file={str(ca_file)!r} cannot be read: {error.strerror}") from error
     return authority
@@ -281,13 +286,13 @@ def find(name: str, timeout: float, transport: Transport | None = None) -> Boots
     if transport is None:
         transport = Environment.read().transport
     elif transport not in get_args(Transport):
-        raise ConfigError(f"transport={transport!r} is none of {', '.join(get_args(Transport))}")
+        raise ConfigError(f"transport must be one of {', '.join(get_args(Transport))}, got {transport!r}")
     try:
         return msgspec.structs.replace(launch.find(name, timeout), transport=transport)
     except NotRunning as error:
         if not re.search(r":\d+$", str(name)):
             raise
-        hint = "the first argument is a cluster's name; addresses are given as servers= (--servers)"
+        hint = "the first argument is a cluster name; pass addresses as servers= (--servers)"
         raise type(error)(error.message, **error.details | {"hint": hint}) from error
 
 

@@ -225,9 +225,11 @@ class Log(BlockingMethods):
 
         work = describe_work(source, sink, group, fn, until, settings)
         if isinstance(workers, bool) or not hasattr(workers, "__index__"):
-            raise ConfigError(f"workers={workers!r} is not an integer from 1")
+            raise ConfigError(f"workers must be a positive integer, got {workers!r}")
         if workers < 1:
-            logging.getLogger("raftlog.client").warning("workers=%d: one runs, in this process", workers)
+            logging.getLogger("raftlog.client").warning(
+                "workers=%d is below 1; running one worker in this process", workers
+            )
         if workers > 1:
             from raftlog.actors.processors import process_in_actors
 

@@ -80,15 +80,15 @@ def test_arguments_that_do_not_fit(cluster: LocalCluster, monkeypatch: pytest.Mo
         "a token names its user": {"user": "ann", "token": "x"},
         "needs Ray": {"user": "ann", "password": "x", "transport": "actor"},
         "cannot be read": {"user": "ann", "password": "x", "ca_file": "/no/such/file"},
-        "timeout='5'": {"user": "ann", "password": "x", "timeout": "5"},
-        "timeout=None": {"user": "ann", "password": "x", "timeout": None},
+        "timeout must be .*, got '5'": {"user": "ann", "password": "x", "timeout": "5"},
+        "timeout must be .*, got None": {"user": "ann", "password": "x", "timeout": None},
         "write host:port": {"servers": "127.0.0.1", "user": "ann", "password": "x"},
     }.items():
         with pytest.raises(ConfigError, match=message):
             raftlog.connect(**{"servers": cluster.servers, **arguments})
     monkeypatch.setenv("RAFTLOG_PASSWORD", "x")
     assert connect.find_as_user(None, 1, None) is None, "without a user it is no login"
-    with pytest.raises(ConfigError, match="give servers= or user="):
+    with pytest.raises(ConfigError, match="require servers= or user="):
         raftlog.connect(password="x")
 
 
@@ -210,6 +210,6 @@ def test_a_user_without_permission(cluster: LocalCluster) -> None:
 def test_a_name_that_the_environment_overrules_is_warned_of(cluster, monkeypatch, caplog) -> None:
     monkeypatch.setenv("RAFTLOG_SERVERS", cluster.servers)
     raftlog.connect(user="ann", password=PASSWORD).close()
-    assert "not looked for" not in caplog.text
+    assert "is ignored" not in caplog.text
     raftlog.connect("staging", user="ann", password=PASSWORD).close()
-    assert "cluster 'staging' is not looked for" in caplog.text
+    assert "the cluster name 'staging' is ignored" in caplog.text

@@ -64,7 +64,7 @@ def test_nothing_is_said_and_all_arrives(program: str, arrive: list[bytes], tmp_
         cluster.log.create_topic("logs")
         (tmp_path / "log").write_bytes(pickle.dumps(cluster.log))
         ended = run_python(EARLY + program, str(tmp_path / "log"))
-        said = [line for line in ended.stderr.splitlines() if "leaves out records without a key" not in line]
+        said = [line for line in ended.stderr.splitlines() if "ignores records without a key" not in line]
         assert (ended.returncode, said) == (0, [])
         with cluster.log.consumer("logs") as consumer:
             assert sorted(record.value for record in consumer.records(until="end")) == arrive

@@ -106,7 +106,7 @@ def test_waiting_with_a_timeout_and_later_again(world: RealWorld) -> None:
     world.cluster.every_fault = ignore
     with world.log.producer(linger_ms=0, request_timeout_ms=700) as producer:
         delivery = producer.send(TOPIC, b"v")
-        with pytest.raises(TimeoutError, match=r"under way .* orders\[0\]") as caught:
+        with pytest.raises(TimeoutError, match=r"in flight .* orders\[0\]") as caught:
             delivery.result(timeout=0.05)
         assert isinstance(caught.value, RequestTimeout)
         assert not delivery.done()
@@ -500,7 +500,7 @@ def test_what_cannot_be_flushed_at_exit_is_logged(world: RealWorld) -> None:
     program = EXITS + "from raftlog.client.cluster import ending\nending.patience._left = 0.3\n"
     ended = run_python(program, msgspec.json.encode(world.bootstrap).decode())
     assert ended.returncode == 0
-    assert "10 records are still under way" in ended.stderr
+    assert "10 records are still in flight" in ended.stderr
 
 
 def test_handles_say_what_they_are_for(world: RealWorld) -> None:

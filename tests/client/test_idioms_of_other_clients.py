@@ -61,7 +61,7 @@ def test_what_names_no_partition_is_shown(world: SimWorld, wrong: Any) -> None:
             consumer.pause(wrong),
             consumer.seek_to_time(0, wrong),
         ):
-            with pytest.raises(ConfigError, match=r"a partition is \(topic, number\), not "):
+            with pytest.raises(ConfigError, match=r"a partition must be a \(topic, number\) pair, got "):
                 await call
 
     consume(world, work)
@@ -120,7 +120,7 @@ def test_offsets_in_another_form_are_refused() -> None:
                 assert await consumer.committed(FIRST) == 7000
                 with pytest.raises(InvalidTransaction, match=r"begin one with producer\.transaction\(\)"):
                     await producer.send(TOPIC, b"v")
-                with pytest.raises(ConfigError, match="send_offsets takes the consumer"):
+                with pytest.raises(ConfigError, match="send_offsets expects the consumer"):
                     async with producer.transaction() as txn:
                         await txn.send_offsets({FIRST: 3})  # type: ignore[arg-type]
 

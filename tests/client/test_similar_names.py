@@ -49,7 +49,7 @@ def test_groups(cluster, caplog):
     for group in ("mail", "billing", "billign", "billign"):
         log.commit_offsets(group, {("orders", 0): 0})
     log.delete_group("billign")
-    assert caplog.messages == ["group 'billign' is created: did you mean 'billing'?"]
+    assert caplog.messages == ["creating the new group 'billign': did you mean 'billing'?"]
 
 
 def test_a_user_learns_no_name_that_it_may_not_describe(cluster):

@@ -243,7 +243,7 @@ class GroupMethods(ClusterMethods):
         is_new = is_first and await self._is_missing(group, timeout)
         await self._commit(group, offsets, timeout)
         if is_new and (remark := await self._similar(group)):
-            log.warning("group %r is created%s", group, remark)
+            log.warning("creating the new group %r%s", group, remark)
 
     async def _commit(self, group: str, offsets: Mapping[PartitionName, Offset], timeout: float) -> None:
         rows = [
@@ -290,7 +290,7 @@ class GroupMethods(ClusterMethods):
             unknown = await self._unknown(group)
             if create is not None:
                 raise unknown
-            log.warning("%s (it is created; create=True says that this is meant)", unknown.message)
+            log.warning("%s (creating it; pass create=True to silence this warning)", unknown.message)
         named: dict[PartitionName, Offset] = dict(offsets.items())
         await self._commit(group, named, timeout)
         return {name: offset if isinstance(offset, int) else offset[0] for name, offset in offsets.items()}
@@ -322,7 +322,9 @@ class GroupMethods(ClusterMethods):
             return offsets
         if isinstance(to, str):
             if to not in ("earliest", "latest"):
-                raise ConfigError(f"to={to!r} is not 'earliest', 'latest', a time, or offsets by partition")
+                raise ConfigError(
+                    f"to must be 'earliest', 'latest', a time, or offsets by partition, got {to!r}"
+                )
             found = await self._find(views, OFFSET_EARLIEST if to == "earliest" else OFFSET_LATEST)
         else:
             found = await OffsetFinder(self._cluster).since_each(views, to_ms(to))
@@ -341,7 +343,9 @@ class GroupMethods(ClusterMethods):
             )
             if not start <= number <= end:
                 raise OffsetOutOfRange(
-                    f"{view} has offsets {start} to {end}, not {number}", start=start, end=end
+                    f"{view} has offsets {start} to {end}, so offset {number} is out of range",
+                    start=start,
+                    end=end,
                 )
 
     async def _find(self, views: list[PartitionView], what: int) -> list[int]:
@@ -362,7 +366,7 @@ class GroupMethods(ClusterMethods):
     ) -> R:
         """Send a request to the group's coordinator."""
         if not isinstance(group, str) or not group:
-            raise ConfigError(f"group={group!r}: a group's name is a str, and not empty")
+            raise ConfigError(f"group must be a non-empty string, got {group!r}")
         view = await coordinator(self._cluster, GROUPS_TOPIC, group, timeout=timeout)
         request = make(view.topic_id, view.index)
         return (await self._cluster.call_leader(view, request, timeout=timeout, retriable=retriable))[0]

@@ -148,7 +148,7 @@ class QueueMethods(ClusterMethods):
         for found in await self.describe_queues(topic):
             if found.group == group:
                 return found
-        raise UnknownQueue(f"topic {topic!r} has no queue of group {group!r}", group=group)
+        raise UnknownQueue(f"topic {topic!r} has no queue for group {group!r}", group=group)
 
     async def reset_queue(self, topic: str, to: Literal["earliest", "latest"], group: str = WORKERS) -> None:
         """Restart a queue at the topic's first record ("earliest") or at the next record to be written
@@ -162,7 +162,7 @@ class QueueMethods(ClusterMethods):
         """
         starts = {"earliest": 0, "latest": OFFSET_END}
         if to not in starts:
-            raise ConfigError(f"to={to!r} is neither 'earliest' nor 'latest'")
+            raise ConfigError(f"to must be 'earliest' or 'latest', got {to!r}")
         await self._alter_queue(topic, group, MOVE, starts[to])
 
     async def delete_queue(self, topic: str, group: str = WORKERS) -> None:

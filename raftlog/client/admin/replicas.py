@@ -115,30 +115,30 @@ def _find_cause(
         waited = about_span(status.disk_wait_ms // 1000)
         return (
             "stalled",
-            f"a write has waited for the disk of broker {broker} for {waited}",
+            f"a write to the disk of broker {broker} has been waiting for {waited}",
         )
     if is_cut_off:
-        return "unreachable", f"broker {broker} runs, but the leader, broker {leader}, cannot reach it"
+        return "unreachable", f"broker {broker} is running, but the leader, broker {leader}, cannot reach it"
     if row is None:
-        return "out of service", f"broker {broker} has not created it yet"
+        return "out of service", f"broker {broker} has not created the replica yet"
     if leader is None:
-        return "no leader", row.fault or "it waits for a majority of the replicas to elect one"
+        return "no leader", row.fault or "waiting for a majority of the replicas to elect a leader"
     return "catching up", _how_it_catches_up(row, seen)
 
 
 def _how_it_catches_up(row: ReplicaRow, seen: FollowerRow | None) -> str:
     if seen is None:
-        return row.fault or "the leader runs an older release, which does not say why"
+        return row.fault or "the leader runs an older release, which does not report the reason"
     if seen.state == SNAPSHOT_WAITS:
-        return "the leader has dropped the entries that it needs, and sends other snapshots before its one"
+        return "the replica needs a snapshot, which is queued behind other snapshots at the leader"
     if seen.state == SNAPSHOT:
-        part = f": {seen.snapshot_sent / seen.snapshot_bytes:.0%} have come" if seen.snapshot_bytes else ""
-        return f"the leader has dropped the entries that it needs, and sends a snapshot{part}"
+        part = f": {seen.snapshot_sent / seen.snapshot_bytes:.0%} transferred" if seen.snapshot_bytes else ""
+        return f"the leader no longer has the entries that the replica needs, and is sending a snapshot{part}"
     if seen.state == PROBING:
-        return "the leader is finding out up to where their logs agree"
+        return "the leader is probing for the last entry at which their logs match"
     if seen.is_new:
-        return "it is new, and copies the log before it votes"
+        return "the replica is new, and is copying the log before it becomes a voter"
     if seen.state == READING:
-        return "the leader reads the entries that it lacks from disk"
+        return "the leader is reading the missing entries from disk"
     sent = about_size(seen.in_flight_bytes)
-    return f"the leader waits for it to acknowledge {sent}: the link or the broker is slow"
+    return f"the leader is waiting for the replica to acknowledge {sent}: the link or the broker is slow"

@@ -114,9 +114,9 @@ class ScheduleMethods(ClusterMethods):
             UnknownTopic, ConnectionLost, RequestTimeout.
         """
         if (cron is None) == (every is None):
-            raise ConfigError("a schedule has either a cron line or an interval")
+            raise ConfigError("a schedule needs either a cron expression or an interval, but not both")
         if not (isinstance(name, str) and isinstance(timezone, str) and isinstance(cron, str | None)):
-            raise ConfigError("the name, the cron line and the time zone of a schedule are texts")
+            raise ConfigError("the name, cron expression and time zone of a schedule must be strings")
         schedule = Schedule(
             name,
             " ".join((cron or "").split()),
@@ -194,39 +194,41 @@ class ScheduleMethods(ClusterMethods):
         await self._cluster.metadata([validate_topic_name(topic)], timeout=CALL_TIMEOUT_S)
         view = await self._cluster.topic(topic, timeout=CALL_TIMEOUT_S)
         if view.internal:
-            raise InvalidTopic(f"topic {topic!r} is internal: it holds no tasks")
+            raise InvalidTopic(f"topic {topic!r} is internal and cannot hold tasks")
         return view.partitions[PARTITION]
 
 
 def _interval_ms(every: object) -> int:
     seconds = number_in("s", every, "every")
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 1 <= seconds < math.inf:
-        raise ConfigError(f"the interval of a schedule is a number of seconds from 1, not {every!r}")
+        raise ConfigError(f"the interval of a schedule must be at least 1 second, got {every!r}")
     return round(min(seconds, 2**40) * 1000)
 
 
 def _missed_max(missed: object, given: object) -> int:
     if missed not in ("skip", "once", "all"):
-        raise ConfigError(f"missed={missed!r} is none of 'skip', 'once' and 'all'")
+        raise ConfigError(f"missed must be 'skip', 'once' or 'all', got {missed!r}")
     if given is None:
         return {"skip": 0, "once": 1}.get(str(missed), _MISSED_MAX)
     if missed != "all":
-        raise ConfigError(f"only 'all' missed tasks have a limit, not {missed!r}")
+        raise ConfigError(f"a limit on missed tasks requires missed='all', got {missed!r}")
     if isinstance(given, bool) or not isinstance(given, int) or given < 1:
-        raise ConfigError(f"the limit of missed tasks is an integer from 1, not {given!r}")
+        raise ConfigError(f"the limit on missed tasks must be a positive integer, got {given!r}")
     return given
 
 
 def _record(value: object, headers: object) -> tuple[bytes | None, Headers]:
     """Validate a task's value and headers, and convert them to the types that the request uses."""
     if not isinstance(value, bytes | bytearray | memoryview | None):
-        raise InvalidRecord(f"a task is bytes, not {type(value).__name__}")
+        raise InvalidRecord(f"a task's value must be bytes, got {type(value).__name__}")
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     try:
         given = list(pairs) if isinstance(pairs, Iterable) else pairs
         checked = msgspec.convert(given, tuple[tuple[str, bytes | None], ...], builtin_types=(bytes,))
     except msgspec.ValidationError as error:
-        raise InvalidRecord("headers have to be pairs of (str, bytes or None), or a dict of such") from error
+        raise InvalidRecord(
+            "headers must be (str, bytes or None) pairs, or a dict with such items"
+        ) from error
     return None if value is None else bytes(value), checked
 
 

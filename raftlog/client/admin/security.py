@@ -89,14 +89,14 @@ def find_consequences(
             "super users and programs in the Ray cluster may still do everything"
         )
     elif found.acls and not then_acls:
-        texts.append("no ACL is left then, and without any everybody may do everything")
+        texts.append("no ACL will be left, and without ACLs all users may do everything")
     if then.login == "required" != found.settings.login and not found.users:
-        texts.append("nobody can log in with a password, because there are no users yet")
+        texts.append("password logins will fail, because there are no users yet")
 
     dropped = [each for each in found.settings.super_users if each not in then.super_users]
     if dropped and then.super_users:  # the user may have meant to add a super user, not to replace the list
         texts.append(
-            f"{', '.join(dropped)} will be no super user any more, only {', '.join(then.super_users)}"
+            f"{', '.join(dropped)} will lose super user status, leaving only {', '.join(then.super_users)}"
         )
 
     def rules(acls: Iterable[Acl], settings: SecurityConfig) -> bool:
@@ -105,7 +105,7 @@ def find_consequences(
         return is_in and authorizer.allows(found.me, Operation.ALTER, Resource.CLUSTER, CLUSTER_NAME)
 
     if rules(found.acls, found.settings) and not rules(then_acls, then):
-        texts.append(f"this shuts you out: {found.me.principal} cannot undo it")
+        texts.append(f"this change locks you out: {found.me.principal} cannot undo it")
     return texts
 
 
@@ -152,7 +152,9 @@ class SecurityMethods(ClusterMethods):
         from raftlog.security.settings import SecurityConfig
 
         if not isinstance(settings, Mapping) or not settings:
-            raise ConfigError(f"settings={settings!r} is not a mapping that names the settings to change")
+            raise ConfigError(
+                f"settings must be a non-empty mapping of the settings to change, got {settings!r}"
+            )
         given = {name: value for name, value in settings.items() if value is not None}
         changes: dict[str, Any] = dict.fromkeys(SecurityConfig.names_of(map(str, settings)))
         changes |= SecurityConfig.model_validate(given).model_dump(exclude_unset=True)
@@ -262,7 +264,7 @@ class SecurityMethods(ClusterMethods):
         """
         chosen = [acls] if isinstance(acls, Acl) else list(acls) if isinstance(acls, Iterable) else [acls]
         if not all(isinstance(each, Acl) for each in chosen):
-            raise ConfigError("name ACLs as log.describe_security().acls has them")
+            raise ConfigError("acls must be Acl objects, as listed in log.describe_security().acls")
         filters = tuple(map(AclFilter.of, chosen))
         await _ask(self._cluster, AlterAclsRequest((), filters), timeout)
 
@@ -296,7 +298,7 @@ class SecurityMethods(ClusterMethods):
         if user:
             parse_user(user)
         if not isinstance(limits, Mapping):
-            raise ConfigError(f"limits={limits!r} is not a mapping of names to limits")
+            raise ConfigError(f"limits must be a mapping of names to limits, got {limits!r}")
         numbers: dict[str, Any] = {
             name: number_in("bytes", limit, name) if is_byte_rate(name) else limit
             for name, limit in limits.items()

@@ -113,7 +113,7 @@ class TopicMethods(ClusterMethods):
         check_timeout(timeout)
         factor = check_replication_factor(replication_factor)
         if isinstance(partitions, bool) or not isinstance(partitions, int) or partitions < 1:
-            raise ConfigError(f"partitions={partitions!r} is not an integer from 1")
+            raise ConfigError(f"partitions must be a positive integer, got {partitions!r}")
         settings = _checked(name, config).model_dump(exclude_unset=True)
         request = CreateTopicRequest(validate_topic_name(name), partitions, factor, settings, exist_ok)
         deadline = asyncio.get_running_loop().time() + timeout
@@ -161,7 +161,11 @@ class TopicMethods(ClusterMethods):
                     if present.get(name) != value
                 ]
         if differences:
-            log.warning("topic %r exists already, and stays as it is: %s", asked.name, "; ".join(differences))
+            log.warning(
+                "topic %r already exists and was left unchanged, although it has %s",
+                asked.name,
+                "; ".join(differences),
+            )
 
     async def _change_topic(self, request: Request[R], timeout: float, doubts: Doubts) -> R:
         """Send a request to create or delete a topic to the metadata leader.
@@ -285,7 +289,9 @@ class TopicMethods(ClusterMethods):
         count = UNCHANGED
         if more_partitions is not None:
             if type(more_partitions) is not int or more_partitions < 1:
-                raise ConfigError(f"n={more_partitions!r}: the number of new partitions is an integer from 1")
+                raise ConfigError(
+                    f"n, the number of new partitions, must be a positive integer, got {more_partitions!r}"
+                )
             topic = await self._cluster.topic(validate_topic_name(name), timeout=timeout)
             await self._cluster.metadata([name], timeout=timeout)
             count = len(topic.partitions) + more_partitions  # send the total, so that retries are idempotent
@@ -326,7 +332,7 @@ class TopicMethods(ClusterMethods):
         if isinstance(config, TopicConfig):
             config = config.model_dump(exclude_unset=True)
         if not isinstance(config, Mapping) or not config:
-            raise ConfigError(f"config={config!r} is not a mapping that names the settings to change")
+            raise ConfigError(f"config must be a non-empty mapping of the settings to change, got {config!r}")
         changes: dict[str, Any] = dict.fromkeys(TopicConfig.names_of(map(str, config)))
         given = {name: value for name, value in config.items() if value is not None}
         changes |= _checked(name, given).model_dump(exclude_unset=True)
@@ -383,12 +389,12 @@ class TopicMethods(ClusterMethods):
                 if name.topic != topic or not 0 <= name.partition < len(views):
                     raise UnknownPartition(f"{name.topic}[{name.partition}] is not a partition of {topic!r}")
                 if not is_offset(offset):
-                    raise ConfigError(f"{offset!r} is not an offset, which is an integer from 0 to 2^63 - 1")
+                    raise ConfigError(f"an offset must be an integer from 0 to 2^63 - 1, got {offset!r}")
             return named
         finder = OffsetFinder(self._cluster, READ_UNCOMMITTED, timeout)
         if isinstance(before, str):
             if before != "latest":
-                raise ConfigError(f"before={before!r} is not 'latest', a time, or offsets by partition")
+                raise ConfigError(f"before must be 'latest', a time, or offsets by partition, got {before!r}")
             found = await finder.find_each(views, OFFSET_LATEST)
         else:
             found = await finder.since_each(views, to_ms(before))
@@ -428,7 +434,7 @@ class TopicMethods(ClusterMethods):
         """
         check_timeout(timeout)
         if not isinstance(brokers, Collection) or any(type(each) is not int for each in brokers):
-            raise ConfigError(f"brokers={brokers!r} is not a list of broker ids, which are integers")
+            raise ConfigError(f"brokers must be a list of integer broker ids, got {brokers!r}")
         request = DrainRequest(list(brokers), not undo)
         await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
 
@@ -450,7 +456,9 @@ class TopicMethods(ClusterMethods):
         """
         check_timeout(timeout)
         if type(level) is not int or level < 0:
-            raise ConfigError(f"level={level!r}: a feature level is an integer from 1, or 0 for the newest")
+            raise ConfigError(
+                f"level must be a positive integer, or 0 for the newest feature level, got {level!r}"
+            )
         request = UpgradeRequest(level)
         answer, _ = await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
         return answer.level
@@ -540,5 +548,5 @@ def check_replication_factor(given: int | str) -> int:
     if given == "auto":
         return AUTO_REPLICATION
     if isinstance(given, bool) or not isinstance(given, int) or given < 1:
-        raise ConfigError(f"replication_factor={given!r} is neither 'auto' nor an integer from 1")
+        raise ConfigError(f"replication_factor must be 'auto' or a positive integer, got {given!r}")
     return given

@@ -124,7 +124,7 @@ class Consumer(Handle, Generic[ValueT]):
     def _check_open(self) -> None:
         super()._check_open()
         if asyncio.get_running_loop() is not self._loop:
-            raise Closed("this consumer was made on another event loop, and belongs to it")
+            raise Closed("this consumer can only be used on the event loop that created it")
 
     async def _enter(self, me: object, was_inside: bool) -> None:
         self._check_open()
@@ -343,7 +343,9 @@ class Records(Iteration, AsyncIterator[Record]):
             consumer._check_open()
         other = use.present_iteration()
         if other is not None and other is not self and other.user is not me and not other.user.done():
-            raise ConcurrentUse("another task iterates over this consumer: give each its own")
+            raise ConcurrentUse(
+                "another task is iterating over this consumer: give each task its own consumer"
+            )
         was_inside = use.user is me
         found = False
         try:

@@ -253,7 +253,9 @@ class Transaction:
 
     def _check_current(self) -> None:
         if self._producer._transaction is not self:
-            raise InvalidTransaction("this transaction has not begun, or is over", hint="begin the next one")
+            raise InvalidTransaction(
+                "this transaction has not begun, or has already ended", hint="begin a new transaction"
+            )
 
     async def __aenter__(self) -> Self:
         return await self.begin()
@@ -280,11 +282,12 @@ class Transaction:
             await self.abort()
         except RaftlogError as failure:
             log.info(
-                "a transaction was not aborted; its timeout or the next transaction does that: %s", failure
+                "could not abort a transaction; it will be aborted on timeout or by the next transaction: %s",
+                failure,
             )
 
     def __reduce__(self) -> Never:
-        raise not_picklable("a Transaction", "the Log, and make its producer where it is used")
+        raise not_picklable("a Transaction", "the Log instead, and create the producer where it is used")
 
 
 @atexit.register

@@ -28,11 +28,11 @@ def check_request(request: msgspec.Struct) -> None:
     except msgspec.ValidationError as error:
         raise ConfigError(_name_field(request, str(error))) from None
     except OverflowError:
-        raise ConfigError("an argument is a number beyond 64 bits") from None
+        raise ConfigError("an integer argument does not fit in 64 bits") from None
     except UnicodeEncodeError as error:
-        raise ConfigError(f"{error.object!r} has characters that UTF-8 does not have") from None
+        raise ConfigError(f"{error.object!r} contains characters that cannot be encoded as UTF-8") from None
     except TypeError as error:
-        raise ConfigError(f"an argument has a type that no request can carry: {error}") from None
+        raise ConfigError(f"an argument has a type that cannot be sent in a request: {error}") from None
 
 
 def _name_field(request: Any, error: str) -> str:

@@ -190,9 +190,9 @@ class ClusterClient:
             raise_refusal(answer, name)
             doubted_until = doubted_until or loop.time() + UNKNOWN_TOPIC_GRACE_S
             if answer.version < self.cache.version:
-                raise Busy(f"all brokers that answer have outdated metadata (version {answer.version})")
+                raise Busy(f"all reachable brokers have outdated metadata (version {answer.version})")
             if answer.metadata_leader < 0:
-                raise Busy(f"cannot find out now whether topic {name!r} exists: the metadata has no leader")
+                raise Busy(f"cannot determine whether topic {name!r} exists: the metadata has no leader")
             raise UnknownTopic(f"there is no topic {name!r}")
 
         def worth_it(error: BaseException) -> bool:
@@ -337,7 +337,7 @@ class ClusterClient:
         self._settle()
         found = self.cache.topics.get(row.name)
         if found is None:
-            raise UnknownTopic(f"topic {row.name!r} was deleted at once")
+            raise UnknownTopic(f"topic {row.name!r} was deleted right after it was created")
         return found
 
     def topic_deleted(self, name: str, version: int) -> None:

@@ -306,8 +306,8 @@ class Connections:
         places = ", ".join(f"{host}:{port}" for host, port in addresses)
         if self._bootstrap.credentials is not None:
             return (
-                f"no broker answers at {places}: `raftlog status` shows the brokers' addresses, which are "
-                "not those for Kafka clients"
+                f"no broker answers at {places}: use the addresses that `raftlog status` shows, which "
+                "differ from those for Kafka clients"
             )
         way = ""
         if self._bootstrap.transport == "streams":

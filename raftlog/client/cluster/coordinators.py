@@ -37,10 +37,10 @@ async def coordinator(cluster: ClusterClient, topic: str, name: str, *, timeout:
         ConnectionLost, RequestTimeout, Busy: The topic could not be found or created in time.
     """
     if not isinstance(name, str):
-        raise ConfigError(f"{name!r} names no group or transactional id, because it is no str")
+        raise ConfigError(f"a group name or transactional id must be a string, got {name!r}")
     try:
         encoded = name.encode()
     except UnicodeEncodeError:
-        raise ConfigError(f"{name!r} has characters that UTF-8 does not have") from None
+        raise ConfigError(f"{name!r} contains characters that cannot be encoded as UTF-8") from None
     partitions = (await cluster.topic(topic, timeout=timeout)).partitions
     return partitions[(murmur2(encoded) & 0x7FFFFFFF) % len(partitions)]

@@ -66,4 +66,6 @@ class Dependents:
         for each in late:
             each.cancel()
         if late:
-            log.warning("no broker has heard the last of %d queues, runs or consumers", len(late))
+            log.warning(
+                "%d queues, runs or consumers could not notify the brokers in time while closing", len(late)
+            )

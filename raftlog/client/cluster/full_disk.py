@@ -39,7 +39,7 @@ class FullDisk:
         self._heard = now_ms, error
         if self._warned_ms is None or now_ms - self._warned_ms >= WARN_AGAIN_MS:
             self._warned_ms = now_ms
-            log.warning("a broker's disk is full, and writes wait for room: %s", error)
+            log.warning("a broker's disk is full, and writes are waiting for free space: %s", error)
 
     @property
     def recent(self) -> StorageFull | None:

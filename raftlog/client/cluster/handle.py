@@ -74,7 +74,7 @@ class Handle:
 
     def __reduce__(self) -> Never:
         raise not_picklable(
-            f"a {self._kind.capitalize()}", f"the Log, and call log.{self._kind}(…) where it is used"
+            f"a {self._kind.capitalize()}", f"the Log instead, and call log.{self._kind}(…) where it is used"
         )
 
     def __repr__(self) -> str:

@@ -94,7 +94,7 @@ class Inbox:
         self.put(latch.release)
         if not acquire_within(latch, SETTLE_S):
             raise RequestTimeout(
-                f"raftlog's event loop has not answered for {SETTLE_S:g} s: a callback may block it"
+                f"raftlog's event loop has not responded for {SETTLE_S:g} s: a callback may be blocking it"
             )
 
     def check_may_block(self) -> None:
@@ -112,7 +112,7 @@ def check_may_block(loop: asyncio.AbstractEventLoop, pid: int) -> None:
         RuntimeError: The caller is running on the loop, and would block it.
     """
     if pid != os.getpid():
-        raise UseAfterFork(f"process {pid} sent this, before a fork: wait for it there")
+        raise UseAfterFork(f"this was sent by process {pid} before a fork: wait for it in that process")
     if is_running(loop):
         raise RuntimeError("this would block the event loop that has to complete it: await it instead")
 

@@ -55,7 +55,7 @@ class IoThread:
         try:
             self.loop.run_forever()
         except (KeyboardInterrupt, SystemExit) as error:
-            log.error("a callback on raftlog's I/O thread has raised %r", error, exc_info=error)
+            log.error("a callback on raftlog's I/O thread raised %r", error, exc_info=error)
             return False
         return True
 
@@ -136,8 +136,8 @@ def check_threads() -> None:
         return
     patch = {"gevent": "gevent.monkey.patch_all", "eventlet": "eventlet.monkey_patch"}.get(by, "patch")
     raise ConfigError(
-        f"{by} has replaced this process's threads, and raftlog needs a real one for its I/O",
-        hint=f"leave threads as they are: {patch}(thread=False); or use raftlog in a process of its own",
+        f"{by} has replaced this process's threads, but raftlog needs a real thread for its I/O",
+        hint=f"leave threads unpatched with {patch}(thread=False), or use raftlog in a separate process",
     )
 
 
@@ -186,7 +186,7 @@ class _Call(Generic[T]):
         The I/O thread's part of a RaftlogError's traceback is removed, because the message is enough for
         users. Set RAFTLOG_LOG_LEVEL to "debug" to keep it.
         """
-        assert self._task is not None, "it has ended, so it was started"
+        assert self._task is not None, "a call that has finished must have been started"
         try:
             return self._task.result()
         except RaftlogError as error:

@@ -127,7 +127,10 @@ class Leaderless:
             if not view.topic_id:
                 why = _without_voters(statuses)
             elif lost_power(view.replicas, faults.get((view.topic, view.index), {})):
-                why = f"{CAUSE}; {consent(view.topic, self._cluster)} lets it go on with what is left"
+                why = (
+                    f"{CAUSE}; {consent(view.topic, self._cluster)} lets it continue with the remaining "
+                    "records"
+                )
             if why and why != self.why(view):
                 log.warning("%s has no leader: %s", view, why)
             self._stuck[view] = why

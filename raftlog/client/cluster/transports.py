@@ -98,12 +98,12 @@ class ChosenNetwork:
     async def _look(self) -> None:
         addresses = await self._tunnels.addresses()
         if not addresses:
-            raise ConnectionLost(f"neither ports nor actors of cluster {self._cluster!r} answer")
+            raise ConnectionLost(f"neither the ports nor the actors of cluster {self._cluster!r} respond")
         answers = await asyncio.gather(*(self._answers(address) for address in addresses))
         if any(answers):
             self._take("streams", "a broker's port answers")
         else:
-            self._take("actor", f"actors answer, and none of {len(addresses)} brokers' ports")
+            self._take("actor", f"the actors respond, but none of the {len(addresses)} brokers' ports does")
 
     async def _answers(self, address: Address) -> bool:
         try:

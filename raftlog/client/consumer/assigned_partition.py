@@ -232,14 +232,14 @@ class AssignedPartition:
         """Return the offset of ``decoded[index]``, or the batch's end offset if ``index`` is
         ``len(decoded)``.
         """
-        assert self.first_offset is not None, "what is decoded has offsets"
+        assert self.first_offset is not None, "decoded records must have offsets"
         return self.first_offset + index if self._offsets is None else self._offsets[index]
 
     def index_of(self, offset: int) -> int:
         """Return the index in ``decoded`` of the first record at or after an offset. It may be out of
         range.
         """
-        assert self.first_offset is not None, "what is decoded has offsets"
+        assert self.first_offset is not None, "decoded records must have offsets"
         return offset - self.first_offset if self._offsets is None else bisect_left(self._offsets, offset)
 
     @property
@@ -388,8 +388,8 @@ def unreadable(name: TopicPartition, header: BatchHeader, error: CorruptBatch) -
         partition=name.partition,
         offset=header.base_offset,
         next_offset=header.next_offset,
-        hint=f"go on behind them with consumer.seek(({name.topic!r}, {name.partition}), "
-        f"{header.next_offset}); a group without members with log.reset_offsets(group, {name.topic!r}, "
+        hint=f"skip them with consumer.seek(({name.topic!r}, {name.partition}), {header.next_offset}), "
+        f"or for a group without members with log.reset_offsets(group, {name.topic!r}, "
         f"{{({name.topic!r}, {name.partition}): {header.next_offset}}})",
     )
 
@@ -418,7 +418,7 @@ def end_of(chunk: memoryview) -> tuple[int, int] | None:
             raise CorruptFrame(f"{size - at} bytes are too few for a frame header")
         length, kind, term = unpack(chunk, at)
         if length < FRAME_HEADER_BYTES or at + length > size:
-            raise CorruptFrame(f"frame of {length} bytes cut at {size - at}")
+            raise CorruptFrame(f"a frame of {length} bytes is invalid or truncated: {size - at} bytes remain")
         if kind == _BATCH:
             last = at, term
         at += length

@@ -89,7 +89,7 @@ class ConsumerCore:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         if bool(topics) == bool(config.assign):
-            raise ConfigError("a consumer reads either topics or the partitions of assign=")
+            raise ConfigError("a consumer needs either topics or assign=, but not both")
         self.topics = tuple(validate_topic_name(topic) for topic in topics)
         self.config = config
         self.started = False
@@ -165,7 +165,7 @@ class ConsumerCore:
             ConfigError: The consumer has no group.
         """
         if self.rebalance is None:
-            raise ConfigError("offsets are committed by groups: this consumer has none, give it group=")
+            raise ConfigError("committed offsets require a group, but this consumer has none: pass group=")
         return self.rebalance
 
     async def close(self) -> None:
@@ -228,7 +228,9 @@ class ConsumerCore:
         """
         columns = importlib.import_module("raftlog.client.consumer.columns")  # loads pyarrow
         if self._deserializer is not None:
-            raise ConfigError("columns hold values as bytes: this consumer has a value_deserializer")
+            raise ConfigError(
+                "Arrow columns hold values as bytes, so they cannot be used with a value_deserializer"
+            )
         pieces: Pieces = columns.Pieces()
         self._gather(records_max, columns.decode, pieces.hand_out)
         return pieces
@@ -296,11 +298,11 @@ class ConsumerCore:
                 each.position == 0
             )  # nothing was read yet: groups start newly added partitions at offset 0
             where = "earliest" if begins else self.config.auto_offset_reset
-            log.warning("%s: %s; going on at the %s record", each.view, error, where)
+            log.warning("%s: %s; continuing at the %s record", each.view, error, where)
             self.assignment.jump(each, None, RESETS[where])
             return
         if isinstance(error, LogTruncated) and reset is not None:
-            log.warning("%s: %s; going on there", each.view, error.message)
+            log.warning("%s: %s; continuing from there", each.view, error.message)
             self.assignment.jump(each, error.offset)
             return
         # fetch again from the position: the next poll raises the error again if it persists
@@ -534,8 +536,8 @@ class ConsumerCore:
                 yield from self._find_created_again()
             if deadline.over():
                 raise RequestTimeout(
-                    f"{held.find(place).view}: no position, "
-                    f"its leader has not answered within {LOOKUP_TIMEOUT_S:g} s"
+                    f"{held.find(place).view}: cannot look up the position, because the leader has not "
+                    f"answered within {LOOKUP_TIMEOUT_S:g} s"
                 )
             yield Wait(partial(self.when_arrived, seen), deadline.left())
 
@@ -550,7 +552,7 @@ class ConsumerCore:
     def seek(self, place: PartitionName, offset: int) -> None:
         """Continue reading at an offset. A nonexistent offset is detected only by the next fetch."""
         if not is_offset(offset):
-            raise ConfigError(f"an offset to seek to is an integer from 0 to 2^63 - 1, not {offset!r}")
+            raise ConfigError(f"an offset to seek to must be an integer from 0 to 2^63 - 1, got {offset!r}")
         self.assignment.jump(self.assignment.find(place), offset)
 
     def seek_to_beginning(self, places: Sequence[PartitionNames]) -> None:

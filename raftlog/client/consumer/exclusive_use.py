@@ -55,7 +55,9 @@ class ExclusiveUse:
                 self.user = me
                 return
         if self.user != me:
-            raise ConcurrentUse("a consumer belongs to one user at a time: give each thread or task its own")
+            raise ConcurrentUse(
+                "a consumer can be used by only one thread or task at a time: give each its own consumer"
+            )
 
     def present_iteration(self) -> UsedBy | None:
         """Return the most recent iterator, or None if it has finished or was garbage-collected."""
@@ -79,6 +81,6 @@ def restore_after_interrupt(assignment: Assignment, *, was_inside: bool, while_t
         assignment.restore_positions()
     elif not while_taking:
         raise ConcurrentUse(
-            "a signal handler has interrupted this consumer while it took records: it can be committed and "
-            "closed there; whatever else is to be done, do it after the call that was interrupted"
+            "a signal handler interrupted this consumer while it was taking records: the handler may "
+            "commit or close it, but other calls must wait until the interrupted call has returned"
         )

@@ -484,7 +484,7 @@ class Fetcher:
 
     async def _commit_beginnings(self, asked: _Lookups, found: Found) -> None:
         """Commit the group's starting offsets, so that it resumes from them even if this consumer fails."""
-        assert self._commit is not None, "only groups have a beginning"
+        assert self._commit is not None, "only groups commit their starting offsets"
         offsets = []
         for each, buffer in asked:
             offset = found[each.view]

@@ -269,7 +269,7 @@ class Membership:
         if is_topic:
             self._refused[name] = now + REFUSED_S
         if is_news:
-            log.warning("group %s: this consumer gives up topic %s: %s", self.group, name, error.message)
+            log.warning("group %s: this consumer stops reading topic %s: %s", self.group, name, error.message)
         if is_news or len(self._refused) == len(self._topics) or not is_topic:
             self._fail(error)
         if is_topic:
@@ -495,8 +495,8 @@ class Membership:
         lost = sorted(map(repr, self._lost.intersection(views))) if self._lost else []
         if lost:
             raise StaleMember(
-                f"group {self.group!r} may have given {', '.join(lost)} to others: this consumer was out of "
-                "reach, or not used for longer than rebalance_timeout_ms",
+                f"group {self.group!r} may have given {', '.join(lost)} to other members: this consumer "
+                "was unreachable, or was not used for longer than rebalance_timeout_ms",
                 member_epoch=LEAVE_EPOCH if self._is_fenced else self._epoch,
             )
 
@@ -570,7 +570,7 @@ class Membership:
             if self._given_up.get((each.topic_id, each.partition), 0) > since:
                 raise StaleMember(
                     f"group {self.group!r} has given partition {each.partition} of topic "
-                    f"{each.topic_id.hex()} to others since its position was read",
+                    f"{each.topic_id.hex()} to another member since its position was read",
                     member_epoch=self._epoch,
                 )
 
@@ -660,7 +660,7 @@ def positions_of(consumer: Any) -> tuple[MemberIdentity, dict[TopicPartition, tu
         StaleMember: Some of its partitions moved to another member.
     """
     if not hasattr(consumer, "positions_for_commit"):
-        raise ConfigError(f"send_offsets takes the consumer, and commits its positions; not {consumer!r}")
+        raise ConfigError(f"send_offsets expects the consumer whose positions it commits, got {consumer!r}")
     return consumer.member, consumer.positions_for_commit()
 
 

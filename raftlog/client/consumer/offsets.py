@@ -320,21 +320,21 @@ def check_timeout(given: T, name: str = "timeout") -> T:
     if given is not None and (
         isinstance(given, bool) or not isinstance(given, (int, float)) or given != given  # NaN
     ):
-        raise ConfigError(f"{name}={given!r}: a timeout is a number of seconds")
+        raise ConfigError(f"{name} must be a number of seconds, got {given!r}")
     return given
 
 
 def check_count(given: int, name: str = "max_records") -> int:
     """Return the argument if it is a positive integer, and raise ConfigError otherwise."""
     if isinstance(given, bool) or not isinstance(given, int) or given < 1:
-        raise ConfigError(f"{name}={given!r} is not an integer from 1")
+        raise ConfigError(f"{name} must be a positive integer, got {given!r}")
     return given
 
 
 def stops_at_end(until: object) -> bool:
     """Return whether ``until`` is "end". Raise ConfigError if it is neither "end" nor None."""
     if until not in (None, "end"):
-        raise ConfigError(f"until={until!r}: an iteration goes on until the 'end', or for ever (None)")
+        raise ConfigError(f"until must be 'end' or None, got {until!r}")
     return until is not None
 
 
@@ -344,7 +344,7 @@ def place_of(given: object) -> TopicPartition:
         topic, number = given
         if isinstance(topic, str) and hasattr(number, "__index__"):
             return TopicPartition(topic, number)
-    raise ConfigError(f"a partition is (topic, number), not {given!r}")
+    raise ConfigError(f"a partition must be a (topic, number) pair, got {given!r}")
 
 
 def places_of(given: Sequence[PartitionNames]) -> list[TopicPartition]:
@@ -360,7 +360,7 @@ def places_of(given: Sequence[PartitionNames]) -> list[TopicPartition]:
 def checked_offsets(given: object) -> dict[TopicPartition, Offset]:
     """Validate a user's mapping of partitions to offsets. Raise ConfigError if it has the wrong form."""
     if not isinstance(given, Mapping):
-        raise ConfigError(f"offsets are given as {{(topic, partition): offset}}, not as {given!r}")
+        raise ConfigError(f"offsets must be a mapping {{(topic, partition): offset}}, got {given!r}")
     return {place_of(place): offset for place, offset in given.items()}
 
 
@@ -375,11 +375,15 @@ def to_ms(when: int | datetime) -> int:
             raise ConfigError(f"{when!r} has no timezone: give it one, such as tzinfo=UTC")
         return (when - _EPOCH) // timedelta(milliseconds=1)
     if isinstance(when, bool) or not isinstance(when, int):
-        raise ConfigError(f"a time is milliseconds or a datetime with a timezone, not {when!r}")
+        raise ConfigError(
+            f"a time must be milliseconds since the epoch or a datetime with a timezone, got {when!r}"
+        )
     if doubt := doubt_moment(when):
         log.warning("the time %s", doubt)
     elif 0 < when < LIKELY_MS_MIN:
-        log.warning("%d counts as a time in 1970, and not as an offset: those are given by partition", when)
+        log.warning(
+            "%d is treated as a time in 1970, not as an offset: pass offsets as a mapping by partition", when
+        )
     return when
 
 
@@ -392,7 +396,7 @@ def row_of(view: PartitionView, offset: Offset, term: int = UNKNOWN_TERM) -> Gro
     number, metadata = offset if isinstance(offset, tuple) else (offset, "")
     if not is_offset(number) or not isinstance(metadata, str):
         raise ConfigError(
-            "an offset to commit is an integer from 0 to 2^63 - 1, or a pair of that and a str, not "
-            f"{offset!r}"
+            "an offset to commit must be an integer from 0 to 2^63 - 1, or a pair of such an integer and "
+            f"a string, got {offset!r}"
         )
     return GroupOffset(view.topic_id, view.index, number, term, metadata)

@@ -134,8 +134,8 @@ class RebalanceHandler:
     def not_joined(self, seconds: float) -> RequestTimeout:
         """Build the error for an initial assignment that did not arrive in time."""
         return RequestTimeout(
-            f"group {self.member.group!r} has given this consumer nothing within {seconds:g} s: its "
-            "coordinator does not answer, or other members have not given up what is to be its",
+            f"group {self.member.group!r} has not assigned partitions to this consumer within {seconds:g} "
+            "s: its coordinator does not answer, or other members have not released them",
             indeterminate=False,
         )
 
@@ -160,8 +160,8 @@ class RebalanceHandler:
             position, term = self._assignment.handed_out(each)
             if term != UNKNOWN_TERM and position != each.committed:
                 log.warning(
-                    "group %s will get these records again, because its consumer has committed nothing: call "
-                    "commit(), or set auto_commit (False says that this is meant)",
+                    "group %s will get these records again, because its consumer has committed nothing: "
+                    "call commit(), or set auto_commit (False silences this warning)",
                     self.member.group,
                 )
                 return
@@ -303,7 +303,9 @@ class RebalanceHandler:
         except RaftlogError as error:
             # With enable_auto_commit, all returned records are already committed, so only the target of a
             # seek is lost.
-            log.warning("group %s: not committed while giving up partitions: %s", self.member.group, error)
+            log.warning(
+                "group %s: could not commit offsets while giving up partitions: %s", self.member.group, error
+            )
 
     def _commit_given(self, offsets: Mapping[PartitionName, Offset], timeout: float) -> Actions[None]:
         order = self.member.next_order()

@@ -93,7 +93,7 @@ class TableFollower:
                 try:
                     await self._read()
                 except (LogTruncated, OffsetOutOfRange) as error:
-                    log.warning("table %r is loaded anew: %s", self._topic, error)
+                    log.warning("reloading table %r: %s", self._topic, error)
                 except RaftlogError as error:
                     if isinstance(error, UnknownTopic) or not is_retriable(error):
                         raise
@@ -153,7 +153,7 @@ class TableFollower:
         if not self._has_warned:
             self._has_warned = True
             log.warning(
-                "table %r leaves out records without a key; the first is in partition %d at offset %d",
+                "table %r ignores records without a key; the first is in partition %d at offset %d",
                 self._topic,
                 record.partition,
                 record.offset,
@@ -184,8 +184,8 @@ class TableFollower:
             seen = self._taken
             if not await self._wait_for(has_come, LOOKUP_TIMEOUT_S):
                 raise RequestTimeout(
-                    f"table {self._topic!r} is not loaded, and nothing has come for {LOOKUP_TIMEOUT_S:g} s"
-                    f"{'' if self._trouble is None else f': {self._trouble}'}",
+                    f"table {self._topic!r} is not loaded, and no record has arrived for "
+                    f"{LOOKUP_TIMEOUT_S:g} s{'' if self._trouble is None else f': {self._trouble}'}",
                     indeterminate=False,
                 )
         self._check()
@@ -198,7 +198,7 @@ class TableFollower:
         ends: dict[TopicPartition, int] | None = None
         if record is not None:
             if not hasattr(record, "topic"):
-                raise ConfigError(f"catch_up takes what delivery.result() returns, and not {record!r}")
+                raise ConfigError(f"catch_up expects the value of delivery.result(), got {record!r}")
             ends = {TopicPartition(record.topic, record.partition): self._end_of(record)}
         try:
             async with asyncio.timeout(deadline.left()):
@@ -223,7 +223,9 @@ class TableFollower:
 
     def _end_of(self, record: RecordMetadata | BatchRange) -> int:
         if record.topic != self._topic:
-            raise ConfigError(f"the record is in topic {record.topic!r}, and this is table {self._topic!r}")
+            raise ConfigError(
+                f"the record is in topic {record.topic!r}, but this table follows {self._topic!r}"
+            )
         if isinstance(record, BatchRange):
             return record.base_offset + record.count
         if record.offset < 0:
@@ -255,7 +257,7 @@ class TableFollower:
     async def _current_core(self) -> ConsumerCore:
         """Return the consumer that feeds the visible rows, waiting while the topic is being reloaded."""
         await self._wait_for(lambda: is_current(self._core), None)
-        assert self._core is not None, "waited for"
+        assert self._core is not None, "the wait above ends only when there is a consumer"
         return self._core
 
     async def _wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:

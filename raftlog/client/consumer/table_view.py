@@ -48,7 +48,7 @@ class Format:
             return self._key_serde.serialize(key)
         if type(key) is not bytes:
             raise ConfigError(
-                f"keys of the table {self.topic!r} are bytes, not {type(key).__name__}",
+                f"keys of the table {self.topic!r} must be bytes, got {type(key).__name__}",
                 hint="pass bytes, or open the table with key_serde=raftlog.serde.string",
             )
         return key

@@ -434,7 +434,7 @@ class Accumulator:
             queue = where.next_queue()  # type: ignore[union-attr]  # it moves
         builder = BatchBuilder(queue.batch_bytes)
         index = builder.append(*record)
-        ensure(index == 0, "an empty batch takes its first record whatever its size")
+        ensure(index == 0, "an empty batch must accept its first record regardless of size")
         batch = self._open(queue, builder)
         batch.waited = waited
         return batch, 0
@@ -465,7 +465,8 @@ class Accumulator:
         late.refused = True
         refusal = self._gate.refusal
         late.complete(
-            NO_OFFSET, InvalidTransaction("the transaction is over") if refusal is None else refusal()
+            NO_OFFSET,
+            InvalidTransaction("the transaction has already ended") if refusal is None else refusal(),
         )
         late.run_callbacks()
 

@@ -327,7 +327,7 @@ class ProducerCore:
         """
         if not self._has_doubted and (doubt := doubt_moment(timestamp_ms)):
             self._has_doubted = True
-            log.warning("timestamp_ms=%s; retention and lookups by time go by it", doubt)
+            log.warning("timestamp_ms=%s; retention and lookups by time depend on this timestamp", doubt)
 
     def _read_headers(self, headers: Iterable[Any], topic: str) -> Pairs:
         route = self._routes.get(topic) if isinstance(topic, str) else None
@@ -385,10 +385,10 @@ class ProducerCore:
         for name, given in (("values", values), ("keys", keys)):  # a string would be sent letter by letter
             if isinstance(given, (str, bytes, Mapping)) and given:
                 raise InvalidRecord(
-                    f"{name} is one {type(given).__name__}, and not a list with an item for each record"
+                    f"{name} must be a list with one item per record, got a single {type(given).__name__}"
                 )
         if keys is not None and any(isinstance(each, (set, frozenset)) for each in (values, keys)):
-            raise InvalidRecord("a set has no order, so values would get each other's keys: pass lists")
+            raise InvalidRecord("a set has no order, so keys and values could be mismatched: pass lists")
         at = self._wall_ms() if timestamp_ms is None else timestamp_ms
         pieces: Iterator[tuple[Any, Any]] = iter([(values, keys)])
         if not (is_column(values) or is_column(keys)):
@@ -433,7 +433,8 @@ class ProducerCore:
             return ListRows(values, keys, timestamp_ms)
         if value_serializer is not None or (keys is not None and key_serializer is not None):
             raise InvalidRecord(
-                f"this producer has a serializer, and columns for topic {topic!r} are sent as they are",
+                f"this producer has a serializer, but columns for topic {topic!r} are sent without "
+                "serialization",
                 hint="use a producer without serializers for columns, or pass lists",
             )
         arrow_rows = importlib.import_module("raftlog.record.arrow_rows")  # imports pyarrow
@@ -567,7 +568,7 @@ class ProducerCore:
             if self.transactions is None and not self.is_awaited:
                 self.raise_failures()
         except RaftlogError as error:
-            log.error("a producer was not closed by its user, and failed: %s", error)
+            log.error("a producer was never closed, and its delivery failed: %s", error)
 
     async def end(self, timeout: float) -> None:
         """Close the producer at process exit.
@@ -643,7 +644,7 @@ class ProducerCore:
             ConfigError: The producer has no transactional id.
         """
         if self.transactions is None:
-            raise ConfigError("transactions need a name: log.producer(transactional_id=…)")
+            raise ConfigError("transactions require a transactional id: use log.producer(transactional_id=…)")
         return self.transactions
 
     def buffer_full(self) -> BufferFull:
@@ -656,7 +657,7 @@ class ProducerCore:
     def not_delivered(self, count: int, timeout: float | None) -> RequestTimeout:
         """Build the error for records that are still in flight after ``timeout`` seconds."""
         return RequestTimeout(
-            f"{count} records are still under way after {timeout:g} s{self.sender.why_late()}"
+            f"{count} records are still in flight after {timeout:g} s{self.sender.why_late()}"
         )
 
 

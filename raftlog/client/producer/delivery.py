@@ -91,7 +91,7 @@ class Completion:
 
         This may be called only once, and the caller must then call :meth:`run_callbacks`.
         """
-        ensure(not self.done, "a batch completes once")
+        ensure(not self.done, "a batch must complete only once")
         self.base_offset = base_offset
         self.error = error
         self.hurry = None
@@ -224,9 +224,9 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
     def __repr__(self) -> str:
         batch = self._batch
         if isinstance(batch, Inbox):
-            return "<Delivery, under way>"
+            return "<Delivery, in flight>"
         if not batch.done:
-            state = "under way"
+            state = "in flight"
         elif batch.error is None:
             state = f"offset {self._metadata().offset}"
         else:
@@ -351,7 +351,7 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
 
     def _placed(self) -> Completion:
         batch = self._batch
-        assert isinstance(batch, Completion), "the loop has put it into a batch"
+        assert isinstance(batch, Completion), "the record must already be in a batch"
         return batch
 
     def _look(self) -> Completion:
@@ -550,7 +550,7 @@ def _look_at_all(batch: Completion) -> None:
 
 
 def _still_under_way(what: object, timeout: float | None) -> RequestTimeout:
-    return RequestTimeout(f"still under way after {timeout:g} s: {what!r}")
+    return RequestTimeout(f"still in flight after {timeout:g} s: {what!r}")
 
 
 def _make_ref(batch: Completion, index: int, timestamp_ms: int) -> Any:

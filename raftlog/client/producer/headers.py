@@ -15,7 +15,7 @@ Pairs: TypeAlias = list[tuple[str, bytes | None]]
 NO_HEADERS: Final[Pairs] = []
 HEADER_BYTES: Final = 10
 """The maximum encoded size of the two length fields of a header."""
-_NOT_PAIRS: Final = "headers have to be pairs of (str, bytes or None), or a dict of such"
+_NOT_PAIRS: Final = "headers must be (str, bytes or None) pairs, or a dict with such items"
 
 
 def check_headers(headers: Iterable[tuple[str, bytes | None]]) -> Pairs:
@@ -35,7 +35,7 @@ def check_headers(headers: Iterable[tuple[str, bytes | None]]) -> Pairs:
         raise InvalidRecord(_NOT_PAIRS) from error
     for name, _ in checked:
         if not isinstance(name, str):
-            raise InvalidRecord(f"a header's name has to be a str, not {name!r}")
+            raise InvalidRecord(f"a header's name must be a string, got {name!r}")
         if not name.isascii():
             try:
                 name.encode()

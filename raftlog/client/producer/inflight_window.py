@@ -83,7 +83,10 @@ class InflightWindow(Generic[B]):
     )
 
     def __init__(self, size: int = WINDOW_SIZE) -> None:
-        ensure(1 <= size <= WINDOW_SIZE, "a leader remembers five batches")
+        ensure(
+            1 <= size <= WINDOW_SIZE,
+            "the window size must be from 1 to 5, because a leader remembers five batches",
+        )
         self.size = size
         self.in_flight: list[B] = []
         """The batches that were sent and are waiting for a response, in order."""
@@ -114,8 +117,8 @@ class InflightWindow(Generic[B]):
 
     def begin(self, identity: Identity, sequence: int = 0) -> None:
         """Start using a producer identity, whose next sequence number in this partition is ``sequence``."""
-        ensure(not self.in_flight, "nothing of the old identity is left")
-        ensure(not self.retry, "nothing of the old identity is left")
+        ensure(not self.in_flight, "no batch of the old identity may be in flight")
+        ensure(not self.retry, "no batch of the old identity may await a retry")
         self.identity = identity
         self.next_sequence = sequence
         self.inherited = sequence > 0
@@ -126,8 +129,8 @@ class InflightWindow(Generic[B]):
         """Drop the producer identity once none of its batches is outstanding. :meth:`begin` must be called
         next.
         """
-        ensure(not self.in_flight, "an identity ends when nothing of it is under way")
-        ensure(not self.retry, "an identity ends when nothing of it is under way")
+        ensure(not self.in_flight, "an identity cannot end while batches are in flight")
+        ensure(not self.retry, "an identity cannot end while batches await a retry")
         self.identity = None
 
     def may_resend(self) -> bool:
@@ -146,7 +149,7 @@ class InflightWindow(Generic[B]):
         """Record that a batch is being sent for the first time, with ``next_sequence`` as its sequence
         number.
         """
-        ensure(not self.retry, "what failed goes first")
+        ensure(not self.retry, "failed batches must be resent before new ones")
         ensure(not self.draining, "the window is recovering")
         ensure(not self.broken, "the window is broken")
         self._orders += 1
@@ -162,7 +165,7 @@ class InflightWindow(Generic[B]):
         return batch
 
     def _sent(self, batch: B) -> None:
-        ensure(not self.in_flight or self.in_flight[-1].order < batch.order, "batches go out in order")
+        ensure(not self.in_flight or self.in_flight[-1].order < batch.order, "batches must be sent in order")
         batch.attempt += 1
         batch.doubt_before = batch.in_doubt
         batch.in_doubt = True
@@ -230,7 +233,7 @@ class InflightWindow(Generic[B]):
         Return two ordered lists: the batches that are certainly not in the log, and the batches that may be.
         """
         ensure(self.broken, "only a broken window is dissolved")
-        ensure(not self.in_flight, "it is dissolved when everything is answered")
+        ensure(not self.in_flight, "a window cannot be dissolved while batches are in flight")
         movable = [batch for batch in self.retry if not batch.in_doubt]
         doubtful = [batch for batch in self.retry if batch.in_doubt]
         self.retry = []

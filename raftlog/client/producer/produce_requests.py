@@ -80,7 +80,9 @@ class ProduceRequestInFlight:
         """
         batches, numbers = self._batches, response.numbers
         if numbers and (len(set(numbers)) != len(numbers) or not batches.keys() >= set(numbers)):
-            raise ProtocolError(f"a response to batches {numbers}, but {list(batches)} are in flight")
+            raise ProtocolError(
+                f"got a response for batches {numbers}, but batches {list(batches)} are in flight"
+            )
         if len(response.batches) != len(numbers or batches):
             raise ProtocolError(
                 f"a response with {len(response.batches)} results for {len(numbers or batches)} batches"

@@ -579,9 +579,7 @@ class Sender:
             self.accumulator.put_back(queue, movable)
             for batch in doubtful:
                 error = OutOfOrderSequence(
-                    f"{queue.view}: an earlier batch failed, and nobody can tell any more whether this one "
-                    f"was "
-                    "written",
+                    f"{queue.view}: an earlier batch failed, so it is unknown whether this batch was written",
                     indeterminate=True,
                 )
                 self._fail(batch, error)

@@ -202,7 +202,7 @@ class TransactionManager:
     def _failure(self) -> RaftlogError:
         """Build the error for a transaction that has failed and must be aborted."""
         error = self.error
-        assert error is not None, "a transaction fails for a reason"
+        assert error is not None, "a failed transaction must have an error"
         if isinstance(error, (TransactionAborted, PermissionDenied)):
             return _again(error)
         failure = TransactionAborted(
@@ -277,7 +277,7 @@ class TransactionManager:
 
     def obtain(self, view: PartitionView, is_wanted: Callable[[], bool], obtained: Obtained) -> None:
         """Start enlisting a partition in the transaction, and call ``obtained`` when that is done."""
-        ensure(view not in self._wanted, "a partition asks once")
+        ensure(view not in self._wanted, "a partition must request enlistment only once")
         self._wanted[view] = obtained
         self._enlist_soon()
 
@@ -782,7 +782,9 @@ class TransactionManager:
                 await self.abort(None)
             except RaftlogError as failure:
                 log.info(
-                    "cannot abort a transaction, which ends with its timeout or the next one: %s", failure
+                    "could not abort a transaction; it will be aborted on timeout or by the next "
+                    "transaction: %s",
+                    failure,
                 )
         if self._giving_back is not None:
             await asyncio.wait([self._giving_back])

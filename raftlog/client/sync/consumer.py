@@ -197,7 +197,9 @@ class Consumer(Handle, Generic[ValueT]):
         if use.iteration is not None:
             iteration = use.iteration()
             if iteration is not None and iteration.user != me:
-                raise ConcurrentUse("another thread iterates over this consumer: give each thread its own")
+                raise ConcurrentUse(
+                    "another thread is iterating over this consumer: give each thread its own consumer"
+                )
         use.enter(me)
 
     def _perform(self, actions: Actions[T]) -> T:

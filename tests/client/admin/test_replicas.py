@@ -77,7 +77,7 @@ def test_a_broken_link_is_told_from_a_dead_broker(world):
     wait(world, 20)
     found = replica_on(world, follower)
     assert (found.state, found.lag, found.lag_entries) == ("unreachable", 10, 5)
-    assert f"runs, but the leader, broker {leader}, cannot reach it" in found.reason
+    assert f"is running, but the leader, broker {leader}, cannot reach it" in found.reason
 
     world.cluster.kill_broker(follower)
     found = replica_on(world, follower)
@@ -97,7 +97,7 @@ def test_a_disk_that_stalls_is_named(world):
     wait(world, 5)
     found = replica_on(world, follower)
     assert (found.state, found.lag_entries) == ("stalled", 3)
-    assert f"waited for the disk of broker {follower}" in found.reason
+    assert f"a write to the disk of broker {follower} has been waiting" in found.reason
     wait(world, 40)
     assert replica_on(world, follower).state == "in sync"
 
@@ -124,7 +124,7 @@ def test_a_follower_that_waits_for_its_snapshot_says_so(world):
     wait(world, 3)
     found = replica_on(world, follower)
     assert (found.state, found.lag) == ("catching up", 16)
-    assert "sends other snapshots before" in found.reason
+    assert "queued behind other snapshots" in found.reason
 
 
 def test_a_leader_of_an_older_release_only_says_who_lags(world):

@@ -78,9 +78,9 @@ def test_a_consumer_of_another_loop_says_so(cluster: LocalCluster) -> None:
     consumer = asyncio.run(make())
 
     async def use() -> None:
-        with pytest.raises(Closed, match="another event loop"):
+        with pytest.raises(Closed, match="the event loop that created it"):
             await consumer.poll(timeout=0)
-        with pytest.raises(Closed, match="another event loop"):
+        with pytest.raises(Closed, match="the event loop that created it"):
             await anext(aiter(consumer))
 
     asyncio.run(use())

@@ -102,7 +102,7 @@ def test_what_cannot_be_delivered_when_the_loop_ends_is_told(
     monkeypatch.setattr(cluster_module, "LEAVE_S", 0.0)
     with pytest.warns(ResourceWarning):
         asyncio.run(report(log, b"v", **LINGER))
-    assert "1 records are still under way after 0 s" in caplog.text
+    assert "1 records are still in flight after 0 s" in caplog.text
 
 
 @pytest.mark.parametrize("end", ["del producer", "pass"])

@@ -162,7 +162,7 @@ def test_what_may_have_changed_unseen_is_read_anew(
 
     with caplog.at_level(logging.WARNING):
         with_table(world, work)
-    assert "is loaded anew" in caplog.text
+    assert "reloading table" in caplog.text
 
 
 def test_keys_and_values_are_deserialised_when_they_are_looked_at(world: SimWorld) -> None:
@@ -183,7 +183,7 @@ def test_keys_and_values_are_deserialised_when_they_are_looked_at(world: SimWorl
         async with log.table(TOPIC) as plain:
             assert plain[b"good"] == b"[1]"
             assert plain.memory_usage() > 100
-            with pytest.raises(ConfigError, match=r"are bytes, not str .*key_serde"):
+            with pytest.raises(ConfigError, match=r"must be bytes, got str .*key_serde"):
                 plain.get("good")
 
     with_table(world, work, key_serde=raftlog.serde.string, value_deserializer=raftlog.serde.json)

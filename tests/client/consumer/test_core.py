@@ -241,7 +241,7 @@ def test_out_of_range_goes_where_the_settings_say(
         assert (await consumer.poll(timeout=10))[0].offset == 20
 
     consume(world, work)
-    assert "going on at the earliest record" in caplog.text
+    assert "continuing at the earliest record" in caplog.text
 
 
 def test_who_has_read_nothing_yet_begins_with_what_is_left(world: SimWorld) -> None:

@@ -78,7 +78,7 @@ def test_an_end_that_is_none_is_refused(world: SimWorld, until: Any) -> None:
     world.cluster.create(TOPIC)
 
     async def work(consumer: aio.Consumer) -> None:
-        with pytest.raises(ConfigError, match=f"until={until!r}"):
+        with pytest.raises(ConfigError, match=f"until must be .*, got {until!r}"):
             await anext(consumer.records(until=until))
 
     consume(world, work)

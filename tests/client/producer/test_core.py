@@ -309,7 +309,7 @@ def test_settings_that_make_no_sense_are_refused(world: SimWorld) -> None:
         log = world.log()
         with pytest.raises(ConfigError, match="acks=0 contradicts transactional_id"):
             log.producer(transactional_id="t", acks=0)
-        with pytest.raises(ConfigError, match="transactions need a name"):
+        with pytest.raises(ConfigError, match="transactions require a transactional id"):
             log.producer().transaction()
         with pytest.raises(ConfigError, match="did you mean 'linger_ms'"):
             log.producer(lingerms=5)

@@ -103,9 +103,9 @@ def test_what_is_refused() -> None:
                     await producer.send(TOPIC, b"inside", partition=0)
                     with pytest.raises(NotPicklable):
                         txn.__reduce__()
-                with pytest.raises(InvalidTransaction, match="over"):
+                with pytest.raises(InvalidTransaction, match="already ended"):
                     await txn.send(TOPIC, b"after")
-                with pytest.raises(InvalidTransaction, match="over"):
+                with pytest.raises(InvalidTransaction, match="already ended"):
                     await txn.commit()
                 async with producer.transaction() as ended_inside:
                     await ended_inside.send(TOPIC, b"given up", partition=0)
