@@ -15,11 +15,11 @@
         for record in consumer.records(until="end"):
             print(record.offset, record.value)
 
-This module is the public API; ``raftlog.aio`` is the same with ``await``. Its names are imported from other
-modules when they are first used, so ``import raftlog`` is quick and does not import Ray.
+This module is the public API, and ``raftlog.aio`` is its asyncio counterpart. Public names are imported
+lazily on first use, so ``import raftlog`` is fast and does not import Ray.
 
-To read the source, begin with ``client`` for what producers and consumers do, with ``broker`` for the other
-end of their requests, and with ``raft`` for replication. Each package's docstring says where to begin.
+To read the source, start with ``client`` for producers and consumers, ``broker`` for the server side of their
+requests, and ``raft`` for replication. Each package's docstring says which module to read first.
 """
 
 from __future__ import annotations
@@ -199,47 +199,51 @@ def start(
     cut: int | None = None,
     move_archive: str | None = None,
 ) -> Log:
-    """Start a cluster on Ray: found a new one, recover it from its data, or connect to it if it is running.
+    """Start a cluster on Ray: create a new one, recover one from its data, or connect to one that is running.
 
-    If Ray is not initialised, this connects to the running Ray cluster, or starts one in this process. A
-    running raftlog cluster keeps the settings with which it was started; a warning says so if others are
-    passed. A log line on stderr, of level INFO, says whether the cluster was founded or recovered, and in
+    If Ray is not initialised, this function connects to the running Ray cluster, or starts one in this
+    process. A running raftlog cluster keeps the settings that it was started with, and you get a warning if
+    you pass different ones. An INFO line on stderr says whether the cluster was created or recovered, and in
     which directory.
 
     Args:
         name: the cluster's name.
-        brokers: the number of brokers. Default: one on every node of the Ray cluster, also on nodes that are
-            added later, up to 30. More join when data or load ask for it.
-        data_dir: where brokers keep their data, on every node (each node expands ``~`` and ``$VARIABLES``
-            itself). Default: the environment variable RAFTLOG_DATA_DIR, or the last directory of this
-            cluster, or the user's data folder.
+        brokers: the number of brokers. By default there is one on every node of the Ray cluster, including
+            nodes that are added later, up to 30. More brokers join when the amount of data or the load
+            requires it.
+        data_dir: the directory in which brokers keep their data on every node (each node expands ``~`` and
+            ``$VARIABLES`` itself). Defaults to the environment variable RAFTLOG_DATA_DIR, then to the
+            directory that this cluster used last, then to the user's data folder.
         ephemeral: keep the data in a temporary folder, which is removed with the cluster.
-        brokers_per_node: more than 1 is for nodes with many cores.
-        replace_after: for how many seconds a broker may be away before its replicas are copied to others. The
-            time begins when Ray has declared its node dead, some 15 s after it has died. Replicas of a
-            drained node are copied at once.
+        brokers_per_node: the number of brokers on each node. Use more than 1 on nodes with many cores.
+        replace_after: how many seconds a broker may be down before its replicas are copied to other brokers.
+            The time starts when Ray declares the node dead, about 15 s after it died. The replicas of a
+            drained node are copied immediately.
         config: settings of the brokers (``raftlog.config.BrokerConfig``).
-        new: start an empty cluster, and fail if one of this name is running or has data.
-        kafka_port: let Kafka clients connect too, at this port of the nodes (0: any free one);
-            ``log.kafka_servers`` says where. See docs/KAFKA_CLIENTS.md.
-        tls: "auto": all connections have to use TLS, with certificates by the cluster's own authority. That
-            holds from now on, also for a cluster that is running. See docs/SECURITY.md.
-        archive: let older records go to this folder of an object store, such as ``s3://bucket/folder``, when
-            the brokers' disks need room. Default: the environment variable RAFTLOG_ARCHIVE. A cluster that
-            has one keeps it. Without data on its disks, a cluster goes on from what it had when it was shut
-            down. See docs/ARCHIVE.md.
-        take_over: do so although the cluster that uses the archive was not shut down, because it is gone.
-            With data on the disks: start although the archive is away, empty, or another cluster's.
-        cut: go on from the cut with this number, and not from the newest one. ``raftlog archive cuts`` lists
-            them.
-        move_archive: go on with the archive at this URL, such as a copy of the present one; "none": without
-            an archive.
+        new: start an empty cluster, and fail if a cluster with this name is running or has data.
+        kafka_port: also accept Kafka clients, on this port of each node (0 picks a free port).
+            ``log.kafka_servers`` returns the addresses. See docs/KAFKA_CLIENTS.md.
+        tls: "auto" requires TLS on all connections, with certificates signed by the cluster's own certificate
+            authority. The setting is persistent, and also applies to a cluster that is already running. See
+            docs/SECURITY.md.
+        archive: a folder in an object store, such as ``s3://bucket/folder``, to which older records move when
+            the brokers' disks need room. Defaults to the environment variable RAFTLOG_ARCHIVE. A cluster that
+            already has an archive keeps it. If the disks are empty, the cluster is restored from the archive
+            to its state at the last shutdown. See docs/ARCHIVE.md.
+        take_over: restore from the archive even though the cluster that uses it was not shut down cleanly.
+            Use this only if that cluster is gone. If the disks have data, start even though the archive is
+            unreachable, is empty, or belongs to another cluster.
+        cut: restore from the archive cut (cluster snapshot) with this number instead of the newest one.
+            ``raftlog archive cuts`` lists the cuts.
+        move_archive: switch to the archive at this URL, such as a copy of the current one. Pass "none" to
+            continue without an archive.
 
     Raises:
-        DataNotFound: the cluster has run here before, and its data is not where it was.
-        DataDirError, ConfigError, IncompatibleVersion: the cluster cannot be started; the message says why
+        DataNotFound: the cluster has run here before, but its data is no longer in the same place.
+        DataDirError, ConfigError, IncompatibleVersion: the cluster cannot be started. The message says why
             and what to do.
-        AlreadyRunning: with ``new``, ``cut`` or ``move_archive``, a cluster of that name is running.
+        AlreadyRunning: ``new``, ``cut`` or ``move_archive`` was given, but a cluster with this name is
+            running.
     """
     from raftlog.client import connect as clusters
     from raftlog.client.cluster.start_options import StartOptions
@@ -274,32 +278,36 @@ def connect(
     token: str | Callable[[], str] | None = None,
     ca_file: str | Path | None = None,
 ) -> Log:
-    """Connect to a running cluster. Never starts Ray. Each call returns a Log of the caller's own.
+    """Connect to a running cluster and return a new Log. This function never starts Ray.
 
-    With ``servers`` this works outside the Ray cluster, without Ray. There a user logs in, with a password or
-    a token. Programs in the Ray cluster may do everything, unless they log in as a user too.
+    With ``servers``, you can connect from outside the Ray cluster, without Ray. You must then log in as a
+    user, with a password or a token. Programs inside the Ray cluster have all permissions, unless they also
+    log in as a user.
 
     Args:
-        name: the cluster's name. Default: the environment variable RAFTLOG_CLUSTER, or "default".
-        timeout: seconds.
-        transport: how to reach the brokers. "streams": TCP connections to their ports. "actor": calls of
-            their Ray actors, for clients that cannot reach the ports; slower (see docs/PERFORMANCE.md).
-            "auto": streams if a port answers, otherwise "actor"; the Log's ``transport`` says which. Default:
-            the environment variable RAFTLOG_TRANSPORT, or "streams".
-        servers: addresses of some brokers, as "host:port,host:port" or in a list. Default: the environment
-            variable RAFTLOG_SERVERS.
-        user: as whom to log in. Default: RAFTLOG_USER.
-        password: that of the user. Default: RAFTLOG_PASSWORD.
-        token: an OAuth token (JWT) to log in with instead, or a function that returns one and is called for
-            each connection. Default: RAFTLOG_TOKEN.
-        ca_file: certificates of whom the client trusts, as `raftlog ca` prints them. With it, all connections
-            use TLS. Default: RAFTLOG_CA_FILE, or whom this machine trusts.
+        name: the cluster's name. Defaults to the environment variable RAFTLOG_CLUSTER, or "default".
+        timeout: how long to wait for the cluster, in seconds.
+        transport: how to reach the brokers. "streams" opens TCP connections to their ports. "actor" calls
+            their Ray actors, which is slower but works for clients that cannot reach the ports (see
+            docs/PERFORMANCE.md). "auto" uses "streams" if a port responds and "actor" otherwise, and the
+            Log's ``transport`` tells you which was chosen. Defaults to the environment variable
+            RAFTLOG_TRANSPORT, or "streams".
+        servers: the addresses of one or more brokers, as "host:port,host:port" or as a list. Defaults to the
+            environment variable RAFTLOG_SERVERS.
+        user: the user name to log in with. Defaults to RAFTLOG_USER.
+        password: the user's password. Defaults to RAFTLOG_PASSWORD.
+        token: an OAuth token (JWT) to log in with instead of a password, or a function that returns one and
+            is called for each connection. Defaults to RAFTLOG_TOKEN.
+        ca_file: a file with the CA certificates that the client trusts, as printed by `raftlog ca`. If it is
+            given, all connections use TLS. Defaults to RAFTLOG_CA_FILE, or this machine's trust store.
 
     Raises:
-        NotRunning: there is no Ray cluster, or no raftlog cluster of that name on it.
-        ConfigError: there is no such transport, or arguments are missing or contradict each other.
-        AuthenticationFailed: the user and password, or the token, are wrong, or the broker's certificate is.
-        ConnectionLost: with "auto", no broker answers by either transport; with ``servers``, none answers.
+        NotRunning: there is no Ray cluster, or no raftlog cluster with this name runs on it.
+        ConfigError: the transport is unknown, or arguments are missing or contradict each other.
+        AuthenticationFailed: the user name, password or token is wrong, or the broker's certificate is not
+            trusted.
+        ConnectionLost: no broker responds, by either transport (with "auto") or at any address (with
+            ``servers``).
     """
     from raftlog.client import connect as clusters
 
@@ -307,15 +315,15 @@ def connect(
 
 
 def shutdown(name: str = "default", force: bool = False) -> None:
-    """Stop a cluster's brokers. Its data stays, unless it was started as ephemeral.
+    """Stop a cluster's brokers. The data is kept, unless the cluster was started as ephemeral.
 
     Args:
         name: the cluster's name.
-        force: stop it even if other processes are connected.
+        force: stop the cluster even if other processes are connected.
 
     Raises:
         NotRunning: there is no such cluster.
-        ClusterInUse: other processes are connected; the message names them.
+        ClusterInUse: other processes are connected. The message names them.
     """
     from raftlog.client import connect as clusters
 
@@ -323,20 +331,20 @@ def shutdown(name: str = "default", force: bool = False) -> None:
 
 
 def health(log: Log | None = None, lag_max: int = 100_000, timeout: float = 10.0) -> Health:
-    """Find out whether a cluster is well and, if not, what is wrong and what to do.
+    """Check whether a cluster is healthy and, if it is not, report what is wrong and what to do.
 
     Args:
-        log: the cluster. None: the one that :func:`connect` finds.
-        lag_max: how many records a consumer group may be behind.
-        timeout: seconds for the brokers to answer.
+        log: the cluster. Defaults to the one that :func:`connect` finds.
+        lag_max: how many records a consumer group may lag behind before this counts as a problem.
+        timeout: how long to wait for the brokers to respond, in seconds.
 
     Returns:
-        ``state`` is "well", "attention" or "failing", ``problems`` lists what is wrong, and ``str()`` is one
-        sentence, the first line of ``raftlog status``. ``raftlog.client.admin.health.judge`` returns the same
-        for descriptions that you have already.
+        A report whose ``state`` is "well", "attention" or "failing", and whose ``problems`` list what is
+        wrong. Its ``str()`` is a one-sentence summary, the first line of ``raftlog status``.
+        ``raftlog.client.admin.health.judge`` builds the same report from descriptions that you already have.
 
     Raises:
-        NotRunning, ConnectionLost, RequestTimeout: there is no such cluster, or no broker answers.
+        NotRunning, ConnectionLost, RequestTimeout: there is no such cluster, or no broker responds.
     """
     from raftlog.client.admin.health import check
 
@@ -363,47 +371,51 @@ def read_topic(
     key_schema: KeySchema | None = None,
     **options: Any,
 ) -> Dataset:
-    """Make a Ray Dataset of the records that are in topics now. They are read when the Dataset runs. The
-    offsets are fixed now, so each run reads the same records, and so do repeated tasks.
+    """Create a Ray Dataset from the records that are currently in one or more topics.
 
-    Its columns are ``key`` and ``value`` (bytes), ``topic``, ``partition``, ``offset``, ``timestamp`` (UTC,
-    milliseconds) and ``headers`` (a list of pairs of ``key`` and ``value``). With ``schema``, columns for the
-    fields of the values take the place of ``value``.
+    The records are read when the Dataset runs, but the offsets are fixed by this call. Every run, and every
+    retried task, therefore reads the same records.
+
+    The Dataset's columns are ``key`` and ``value`` (bytes), ``topic``, ``partition``, ``offset``,
+    ``timestamp`` (UTC, milliseconds) and ``headers`` (a list of pairs of ``key`` and ``value``). With
+    ``schema``, the ``value`` column is replaced by one column for each field of the values.
 
     Args:
-        topics: a name, or several.
-        start: where to begin: "earliest", an offset, an aware datetime (the first record of that time or
-            later), or offsets as {(topic, partition): offset}. Partitions that are not named begin at their
-            earliest record.
-        end: where to stop: "latest", or any value that ``start`` may have. The record at the end is not read.
-        group: begin at this group's committed offsets, and at ``start`` in partitions that have none. See
-            :func:`offsets_of`.
-        columns: the columns to read. None: all. Those of ``schema`` always come.
-        isolation: "read_committed" leaves out records of aborted transactions, and ends before the first open
-            one.
-        log: the cluster. None: the one that :func:`connect` finds.
-        archive: read without brokers what the newest cut in a cluster's archive has, such as
-            ``s3://bucket/folder``. See docs/ARCHIVE.md.
-        cluster: the cluster's name. Default: the environment variable RAFTLOG_CLUSTER, or "default".
-        schema: what the values are: a pydantic model or a ``pyarrow.Schema`` for JSON, "json" for the fields
-            that the records have, a class of Protobuf messages, or a
-            ``raftlog.schemas.Registry``. See docs/PIPELINES.md.
-        on_error: what happens to records that do not fit the schema. "column": their fields are null,
-            ``_error`` says why, and ``_value`` has the value. "raise": the Dataset fails.
-        record_columns: with ``schema``, in the place of ``columns``: what to read of each record besides its
-            fields, such as ["key", "timestamp"], or "tombstone". These columns begin with an underscore
-            (``_key``), and each field has its own name. Without it a field that is called like a column of
-            the record has a prefix (``value_timestamp``), as with it one called ``_key`` (``value__key``).
-        key_schema: with ``schema``: what the keys are. Any kind of schema makes the column of keys a struct,
-            and ``pyarrow.string()`` or the type of a number makes it that.
+        topics: a topic name, or a list of names.
+        start: where to start: "earliest", an offset, a timezone-aware datetime (the first record at or after
+            that time), or offsets as {(topic, partition): offset}. Partitions that are not listed start at
+            their earliest record.
+        end: where to stop (exclusive): "latest", or any value that ``start`` accepts.
+        group: start at this group's committed offsets, and at ``start`` in partitions without a committed
+            offset. See :func:`offsets_of`.
+        columns: the columns to read, by default all. The columns of ``schema`` are always included.
+        isolation: "read_committed" skips the records of aborted transactions, and stops before the first open
+            transaction.
+        log: the cluster. Defaults to the one that :func:`connect` finds.
+        archive: the URL of a cluster's archive, such as ``s3://bucket/folder``. The records are then read
+            from its newest cut (cluster snapshot), without brokers. See docs/ARCHIVE.md.
+        cluster: the cluster's name. Defaults to the environment variable RAFTLOG_CLUSTER, or "default".
+        schema: how to decode the values: a pydantic model or a ``pyarrow.Schema`` for JSON, "json" to infer
+            the fields from the records, a Protobuf message class, or a ``raftlog.schemas.Registry``. See
+            docs/PIPELINES.md.
+        on_error: what to do with a record that does not match the schema. With "column", its fields are null,
+            ``_error`` holds the reason, and ``_value`` holds the raw value. With "raise", the Dataset fails.
+        record_columns: an alternative to ``columns`` for use with ``schema``. It lists what to read from each
+            record besides its fields, such as ["key", "timestamp"] or "tombstone". These columns get a
+            leading underscore (``_key``), so that every field can keep its own name. A field whose name still
+            collides with a record column gets a prefix: ``value_timestamp`` without this argument,
+            ``value__key`` with it.
+        key_schema: how to decode the keys, for use with ``schema``. With any kind of schema, the key column
+            is a struct. With ``pyarrow.string()`` or a numeric type, the key column has that type.
         options: options of ``ray.data.read_datasource``, such as ``override_num_blocks`` or ``num_cpus``.
 
     Raises:
-        OffsetOutOfRange: a partition does not have the offsets, or no longer.
+        OffsetOutOfRange: the offsets do not exist in a partition, or no longer exist.
         UnknownTopic, ConfigError, NotRunning, ConnectionLost, RequestTimeout.
-        DataNotFound: the archive has nothing of that cluster, or nothing complete.
+        DataNotFound: the archive has no complete snapshot of that cluster.
         ArchiveUnavailable, ArchiveRefused: the archive cannot be read.
-        DeserializationError: (from the Dataset) with on_error="raise", a record does not fit.
+        DeserializationError: raised by the Dataset if on_error="raise" and a record does not match the
+            schema.
     """
     with importing("read_topic", "data"):
         from raftlog.data import source
@@ -427,19 +439,19 @@ def read_topic(
 
 
 def offsets_of(ds: Dataset) -> Offsets:
-    """Return the offsets up to which a Dataset reads its topics. A group commits them when the Dataset is
-    processed.
+    """Return the offsets up to which a Dataset reads its topics, so that a group can commit them after
+    processing the Dataset.
 
     Args:
-        ds: a Dataset of :func:`read_topic` or :func:`stream`, or one derived from it, and not materialized.
-            Records that ``limit`` or ``filter`` leave out count as read.
+        ds: a Dataset from :func:`read_topic` or :func:`stream`, or one derived from it. It must not be
+            materialized. Records that ``limit`` or ``filter`` drop count as read.
 
     Returns:
-        {(topic, partition): offset after the last record}, for ``write_topic(…, commit=(group, offsets))`` or
-        ``log.commit_offsets(group, offsets)``.
+        {(topic, partition): offset after the last record}, to be passed to
+        ``write_topic(…, commit=(group, offsets))`` or ``log.commit_offsets(group, offsets)``.
 
     Raises:
-        ConfigError: the Dataset reads no topic, or reads one twice up to different offsets.
+        ConfigError: the Dataset reads no topic, or reads the same topic twice with different end offsets.
     """
     with importing("offsets_of", "data"):
         from raftlog.data import source
@@ -465,46 +477,50 @@ def write_topic(
     schema: Schema | None = None,
     key_schema: KeySchema | None = None,
 ) -> None:
-    """Run a Dataset and write each of its rows to a topic as a record: all of them or, if this raises, none.
+    """Run a Dataset and write each of its rows to a topic as a record.
 
-    With "exactly-once", tasks only encode the rows. When all tasks are done, this process sends the encoded
-    batches in one transaction, so repeated tasks write nothing twice. Records with the same key, or with a
-    ``partition``, keep their order. With "at-least-once", each task writes its rows itself as soon as it can.
-    That is faster if many nodes write more than one process can send.
+    With "exactly-once", either all rows are written or, if this function raises, none. The Ray tasks only
+    encode the rows. When all tasks are done, this process sends the encoded batches in one transaction, so
+    retried tasks write no duplicates. Records with the same key, or with a ``partition``, keep their order.
+    With "at-least-once", each task writes its own rows as soon as it can. This is faster if many nodes
+    produce more data than one process can send.
 
     Args:
         ds: the Dataset.
-        topic: its name; the topic has to exist.
-        value: the column of values: bytes or text. Null is a tombstone.
-        key: the column of keys. Null or None: no key.
-        partition: the column of partitions. None: chosen by key, or any if there is no key.
-        headers: the column of headers: lists of structs of ``key`` and ``value``, as :func:`read_topic`
-            returns them, or maps. Null or None: no headers.
-        timestamp: the column of timestamps: Arrow timestamps of any unit, or milliseconds since the epoch.
-            None: the time at which the row is encoded.
-        semantics: see above.
-        commit: (group, offsets): also commit these offsets of a group without members, in the same
-            transaction. With "at-least-once" they are committed afterwards.
-        compression: the codec of the batches.
-        transaction_timeout_ms: how long sending may take, at most 15 minutes. None: one minute, and another
-            for each 240 MB. If this process dies while it sends, readers of the topic wait for this long, or
-            until the next write for the same group.
-        log: the cluster. None: the one that :func:`connect` finds.
-        null_timestamp: what null means in the column of timestamps: the time at which the row is encoded
-            ("now"), or no timestamp ("none"), as where :func:`read_topic` returns it.
-        schema: instead of ``value``: make the values of the columns for its fields, as :func:`read_topic`
-            returns them. With "json", of all columns that no other argument names, without the
-            ``record_columns`` of the read.
-        key_schema: make the keys of the column ``key`` with this schema, as in :func:`read_topic`.
+        topic: the name of the topic, which must exist.
+        value: the column that holds the values, as bytes or strings. A null value is a tombstone.
+        key: the column that holds the keys. If this is None, or a row's key is null, the record has no key.
+        partition: the column that holds the partition numbers. By default the partition is chosen by key, or
+            arbitrarily for records without a key.
+        headers: the column that holds the headers, as maps or as lists of structs of ``key`` and ``value``
+            (which is how :func:`read_topic` returns them). If this is None, or a row's entry is null, the
+            record has no headers.
+        timestamp: the column that holds the timestamps, as Arrow timestamps of any unit or as milliseconds
+            since the epoch. By default a record gets the time at which its row is encoded.
+        semantics: "exactly-once" or "at-least-once", as described above.
+        commit: a pair (group, offsets). The offsets are committed for the group in the same transaction, or
+            after the write with "at-least-once". The group must have no members.
+        compression: the compression codec of the batches.
+        transaction_timeout_ms: how long sending may take, at most 15 minutes. The default is one minute, plus
+            one minute for every 240 MB. If this process dies while sending, readers of the topic wait until
+            this timeout expires, or until the next write for the same group.
+        log: the cluster. Defaults to the one that :func:`connect` finds.
+        null_timestamp: what a null in the timestamp column means. "now" uses the time at which the row is
+            encoded. "none" writes a record without a timestamp, which :func:`read_topic` returns as null.
+        schema: an alternative to ``value``. The values are encoded from the columns that match the schema's
+            fields, as :func:`read_topic` returns them. With "json", they are encoded from all columns except
+            those that other arguments name and the ``record_columns`` of the read.
+        key_schema: the schema with which to encode the ``key`` column, as in :func:`read_topic`.
 
     Raises:
         StaleOffsets: the group's offsets have changed since the Dataset was read. Nothing was written.
-        TransactionAborted, TransactionTimedOut, ProducerFenced: another write for the same group has begun,
-            or this one took too long. Nothing was written.
-        CommitInDoubt: the coordinator has not answered for minutes. With ``commit=``, the group's offsets
+        TransactionAborted, TransactionTimedOut, ProducerFenced: another write for the same group has started,
+        or this write took too long. Nothing was written.
+        CommitInDoubt: the coordinator has not responded for minutes. With ``commit=``, the group's offsets
             show whether the rows were written.
         GroupNotEmpty: the group has members, and only they may commit.
-        InvalidRecord, RecordTooLarge, UnknownPartition: a row cannot be a record. Nothing was written.
+        InvalidRecord, RecordTooLarge, UnknownPartition: a row cannot be converted to a record. Nothing was
+            written.
         UnknownTopic, ConfigError, NotRunning, ConnectionLost, RequestTimeout.
     """
     with importing("write_topic", "data"):
@@ -547,7 +563,7 @@ def stream(
     key_schema: KeySchema | None = None,
     **options: Any,
 ) -> DatasetStream:
-    """Read topics continuously, as one Dataset after another, beginning at the group's offsets::
+    """Read topics continuously as a sequence of Datasets, starting at the group's committed offsets::
 
         for batch in raftlog.stream("orders", group="enrich"):
             raftlog.write_topic(
@@ -557,28 +573,30 @@ def stream(
                 commit=("enrich", raftlog.offsets_of(batch)),
             )
 
-    A batch that is written in this way is processed exactly once. For other sinks than topics: a batch that
-    is not committed when the loop asks for the next one is committed then, and so processed at least once.
-    After a stop, a crash or an exception, the next stream of the group continues after the last committed
+    A batch that is written in this way is processed exactly once. With other sinks, processing is at least
+    once: if a batch is still uncommitted when the loop requests the next one, the stream commits it at that
+    point. After a stop, a crash or an exception, the group's next stream resumes after the last committed
     batch.
 
     Args:
-        group: the consumer group whose offsets are used. It must have no members, and only one stream at a
-            time.
-        start: where to begin in partitions without committed offsets, as in :func:`read_topic`.
-        max_rows: about how many offsets a batch covers.
-        max_bytes: about how large a batch is as columns, estimated from samples.
+        group: the consumer group whose offsets are used. It must have no members, and only one stream may use
+            it at a time.
+        start: where to start in partitions without committed offsets, as in :func:`read_topic`.
+        max_rows: the approximate maximum number of offsets in a batch.
+        max_bytes: the approximate maximum size of a batch after decoding into columns, estimated from
+            samples.
         max_seconds: how long a batch that is not full waits for more records.
-        until: "end": stop after the records that exist now. None: continue until :meth:`~DatasetStream.stop`
-            is called.
-        on_error: as in :func:`read_topic`, or "dead-letters": records that do not fit go to the topic's
-            dead-letter topic (``orders.dead``), with headers ``dead.*`` that say why, and not to the batch. A
-            letter may come twice if the program dies.
+        until: pass "end" to stop after the records that exist now. By default the stream continues until
+            :meth:`~DatasetStream.stop` is called.
+        on_error: as in :func:`read_topic`, or "dead-letters". With "dead-letters", records that do not match
+            the schema are left out of the batch and go to the topic's dead-letter topic (``orders.dead``),
+            with ``dead.*`` headers that give the reason. A record may be dead-lettered twice if the program
+            dies.
         topics, columns, isolation, log, schema, record_columns, key_schema, options: as in
-            :func:`read_topic`.
+        :func:`read_topic`.
 
     Raises:
-        StaleOffsets: (from the iterator) another process has committed offsets of the group.
+        StaleOffsets: raised by the iterator if another process has committed offsets for the group.
         As :func:`read_topic`.
     """
     with importing("stream", "data"):
@@ -621,7 +639,7 @@ def write_iceberg(
     log: Log | None = None,
     **options: Any,
 ) -> None:
-    """Run a Dataset and append its rows to an Iceberg table, all of them in one snapshot::
+    """Run a Dataset and append all its rows to an Iceberg table in one snapshot::
 
         for orders in raftlog.stream("orders", group="lake", max_seconds=60):
             raftlog.write_iceberg(
@@ -631,36 +649,41 @@ def write_iceberg(
                 commit=("lake", raftlog.offsets_of(orders)),
             )
 
-    The snapshot also has the offsets of ``commit``, and the pipeline goes on from what the *table* says. So
-    each record is there once, whatever dies, and the group's own offsets only follow. Columns that the table
-    does not have are added to it.
+    The snapshot also stores the offsets of ``commit``, and the pipeline resumes from the offsets in the
+    *table*. Each record therefore appears in the table exactly once, whichever process crashes. The group's
+    own committed offsets only mirror those in the table. Columns that the table lacks are added to it.
 
     Args:
-        ds: the Dataset. If it was read from the group's offsets on, and the table is elsewhere, it begins
-            where the table is.
-        table: its name with its namespace, such as "shop.orders".
-        catalog: the pyiceberg catalog that has it, or the properties of one, or its name in pyiceberg's
-            configuration. None: the default one there.
-        branch: to which to commit. One that does not exist begins at the main branch.
-        create: make the table if it does not exist: with the columns of a schema, or of the first rows.
-        partition_by: for a table that is made so: columns, or "year(at)", "month(at)", "day(at)", "hour(at)",
-            "bucket(16, id)", "truncate(4, name)".
-        key: columns. The last row of each key takes the place of those that the table has.
-        delete: with ``key``, the boolean column that says which rows delete their key. None: none do.
-        changes: with ``key``, "debezium" if the rows are its events, with ``op``, ``before`` and ``after``.
-        commit: (group, offsets): the pipeline, and up to where it has read. None: rows of no pipeline, which
-            each call appends.
-        log: the cluster. None: the one that :func:`connect` finds.
-        options: ``concurrency`` and ``ray_remote_args`` of the tasks that write, as in Ray.
+        ds: the Dataset. If it starts at the group's committed offsets and the table has different offsets, it
+            is read from the table's offsets instead.
+        table: the table's name including its namespace, such as "shop.orders".
+        catalog: a pyiceberg catalog, the properties of a catalog, or a catalog's name in pyiceberg's
+            configuration. Defaults to pyiceberg's default catalog.
+        branch: the branch to commit to. If it does not exist, it is created from the main branch.
+        create: create the table if it does not exist. Pass a schema to define its columns, or True to infer
+            them from the first rows.
+        partition_by: how to partition a table that ``create`` creates: column names, or transforms such as
+            "year(at)", "month(at)", "day(at)", "hour(at)", "bucket(16, id)" and "truncate(4, name)".
+        key: the key columns for upserts. The last row of each key replaces the table's rows with that key.
+        delete: with ``key``, the boolean column that marks the rows which delete their key. Pass None to
+            disable deletes.
+        changes: with ``key``, pass "debezium" if the rows are Debezium events with ``op``, ``before`` and
+            ``after``.
+        commit: a pair (group, offsets) that identifies the pipeline and says how far it has read. Without it,
+            every call appends its rows and no offsets are tracked.
+        log: the cluster. Defaults to the one that :func:`connect` finds.
+        options: Ray's ``concurrency`` and ``ray_remote_args`` for the write tasks.
 
     Raises:
-        StaleOffsets: the table is not where the Dataset begins: another program writes for the same group.
-            Nothing was written.
-        OffsetOutOfRange: the topic no longer has the table's next records. The hint says how to go on.
-        TransactionAborted: the table was created or partitioned anew meanwhile. Nothing was written.
-        CommitInDoubt: the catalog has not answered for minutes. The next run finds out.
-        InvalidRecord: a value does not fit its column. Nothing was written.
-        Busy: others have committed to the table before each attempt, for minutes. Nothing was written.
+        StaleOffsets: the table's offsets differ from the Dataset's start offsets, because another program is
+            writing for the same group. Nothing was written.
+        OffsetOutOfRange: the topic no longer has the records that the table needs next. The hint says how to
+            continue.
+        TransactionAborted: the table was recreated or repartitioned during the write. Nothing was written.
+        CommitInDoubt: the catalog has not responded for minutes. The next run finds out whether the commit
+            succeeded.
+        InvalidRecord: a value does not match the type of its column. Nothing was written.
+        Busy: for minutes, every attempt conflicted with another writer's commit. Nothing was written.
         ConfigError, ConnectionLost, NotRunning, RequestTimeout.
     """
     with importing("write_iceberg", "data,tables"):
@@ -686,15 +709,16 @@ def write_delta(
     log: Log | None = None,
     **options: Any,
 ) -> None:
-    """Run a Dataset and append its rows to a Delta table, all of them in one commit, as :func:`write_iceberg`
-    does. The offsets are the versions of the table's application transactions.
-    Needs Ray 2.58 or newer.
+    """Run a Dataset and append all its rows to a Delta table in one commit, like :func:`write_iceberg`.
+
+    The offsets are stored as the versions of the table's application transactions. Requires Ray 2.58 or
+    newer.
 
     Args:
         ds: the Dataset.
-        table: its folder, or its URL such as ``s3://bucket/orders``.
-        storage_options: of deltalake: credentials, for instance.
-        partition_by: columns, for a table that ``create`` makes.
+        table: the table's folder, or its URL such as ``s3://bucket/orders``.
+        storage_options: options that are passed to deltalake, such as credentials.
+        partition_by: the partition columns of a table that ``create`` creates.
         create, key, delete, changes, commit, log, options: as in :func:`write_iceberg`.
 
     Raises:
@@ -718,21 +742,24 @@ def write_parquet(
     log: Log | None = None,
     **options: Any,
 ) -> None:
-    """Run a Dataset and add its rows to a folder as Parquet files, which count from one moment on, as with
-    :func:`write_iceberg`. Read those that :func:`parquet_files` lists: in the folder there may be more, which
-    a program has left that died.
+    """Run a Dataset and add its rows to a folder as Parquet files, in one atomic commit like
+    :func:`write_iceberg`.
+
+    Read only the files that :func:`parquet_files` lists. The folder may also contain uncommitted files that a
+    crashed program left behind.
 
     Args:
         ds: the Dataset.
-        folder: its path, which every node sees, or a URL such as ``s3://bucket/orders``. That needs the extra
-            ``archive``, and credentials in each node's environment.
-        create: columns with which a folder without files begins. A column keeps its first type.
+        folder: a path that every node can access, or a URL such as ``s3://bucket/orders``. A URL requires the
+            ``archive`` extra, and credentials in each node's environment.
+        create: the initial columns for a folder that has no files yet. A column keeps its first type.
         commit, log, options: as in :func:`write_iceberg`.
 
     Raises:
-        StaleOffsets, CommitInDoubt, Busy: as :func:`write_iceberg`.
-        InvalidRecord: a value does not fit the type that its column has in earlier files.
-        ArchiveUnavailable, ArchiveRefused: the store does not take the files. Nothing was written.
+        StaleOffsets, CommitInDoubt, Busy: as in :func:`write_iceberg`.
+        InvalidRecord: a value does not match the type that its column has in earlier files.
+        ArchiveUnavailable, ArchiveRefused: the files cannot be uploaded to the object store. Nothing was
+            written.
         ConfigError, ConnectionLost, NotRunning, RequestTimeout.
     """
     with importing("write_parquet", "data"):
@@ -742,8 +769,9 @@ def write_parquet(
 
 
 def parquet_files(folder: str) -> list[str]:
-    """Return the paths or URLs of the files that :func:`write_parquet` has added to a folder, for
-    ``ray.data.read_parquet``, for instance. Each record is in them once.
+    """Return the paths or URLs of the files that :func:`write_parquet` has committed to a folder.
+
+    Together, the files contain each record exactly once. Pass them to ``ray.data.read_parquet``, for example.
 
     Raises:
         ConfigError, ConnectionLost, ArchiveRefused: the folder cannot be read.

@@ -1,4 +1,4 @@
-"""The asynchronous API: the same producers, consumers and Log as in ``raftlog``, with ``await``.
+"""The asyncio API: the same producers, consumers and Log as in ``raftlog``, with ``await``.
 
 ::
 
@@ -10,9 +10,9 @@
         async for record in consumer:
             ...
 
-Everything runs on the user's event loop. Only ``connect``, ``start`` and ``shutdown`` use a thread, for calls
-of Ray. A Log can be used on several event loops, one after another or at the same time, and has its own
-connections on each. A producer, a consumer or a ``process`` belongs to the loop on which it was created.
+Everything runs on the user's event loop. Only ``connect``, ``start`` and ``shutdown`` use a thread, to call
+Ray. A Log can be used on several event loops, in sequence or concurrently, and opens separate connections on
+each. A producer, a consumer or a ``process`` is bound to the loop on which it was created.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ async def start(
     cut: int | None = None,
     move_archive: str | None = None,
 ) -> Log:
-    """As :func:`raftlog.start`."""
+    """Start a cluster on Ray. This is the async version of :func:`raftlog.start`."""
     options = StartOptions(
         name=name,
         brokers=brokers,
@@ -130,7 +130,7 @@ async def connect(
     token: str | Callable[[], str] | None = None,
     ca_file: str | Path | None = None,
 ) -> Log:
-    """As :func:`raftlog.connect`, with the same arguments."""
+    """Connect to a running cluster. This is the async version of :func:`raftlog.connect`."""
     bootstrap = await asyncio.to_thread(
         clusters.find_as_user, name, timeout, transport, servers, user, password, token, ca_file
     )
@@ -140,23 +140,23 @@ async def connect(
     log = Log(await asyncio.to_thread(clusters.find, name, timeout, transport))
     try:
         await clusters.settle(log._connected(), timeout)
-    except BaseException:  # raised again; nobody else would close the Log
+    except BaseException:  # The caller never gets the Log, so close it here before re-raising.
         await log.close()
         raise
     return log
 
 
 async def shutdown(name: str = "default", force: bool = False) -> None:
-    """As :func:`raftlog.shutdown`."""
+    """Stop a cluster's brokers. This is the async version of :func:`raftlog.shutdown`."""
     await asyncio.to_thread(clusters.shutdown, name, force)
 
 
 class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, TransactionMethods, SecurityMethods):
-    """As :class:`raftlog.Log`, with ``await``.
+    """A handle to a cluster. This is the async version of :class:`raftlog.Log`.
 
     Args:
-        bootstrap: how to connect to the cluster.
-        client: makes a client on the running loop. Tests pass simulated ones.
+        bootstrap: the information needed to connect to the cluster.
+        client: a factory that creates a client on the running loop. Tests use it to create simulated clients.
     """
 
     def __init__(
@@ -180,12 +180,12 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
 
     @property
     def bootstrap(self) -> Bootstrap:
-        """What a client needs to connect to the cluster."""
+        """The information that a client needs to connect to the cluster."""
         return self._bootstrap
 
     @property
     def transport(self) -> str:
-        """As :attr:`raftlog.Log.transport`."""
+        """The transport by which this Log reaches the brokers. See :attr:`raftlog.Log.transport`."""
         return transport_of(self._connected().runtime.network)
 
     @property
@@ -201,7 +201,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
 
     @explains(ProducerSettings)
     def producer(self, **settings: Unpack[ProducerSettings]) -> Producer:
-        """As :meth:`raftlog.Log.producer`; use it in an ``async with``."""
+        """Create a producer, for use in an ``async with``. See :meth:`raftlog.Log.producer`."""
         producer = Producer(self._connected(), ProducerConfig.model_validate(settings))
         self._on_loop().producers[producer] = None
         return producer
@@ -210,14 +210,18 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
     def consumer(
         self, *topics: str | Iterable[str], **settings: Unpack[ConsumerSettings[ReadT]]
     ) -> Consumer[ReadT]:
-        """As :meth:`raftlog.Log.consumer`, but an unknown topic is reported only at the first use."""
+        """Create a consumer, like :meth:`raftlog.Log.consumer`. An unknown topic is reported only on first
+        use.
+        """
         consumer = Consumer(self._connected(), names_of(topics), ConsumerConfig.model_validate(settings))
         self._on_loop().handles.append(consumer)
         return consumer
 
     @explains(QueueSettings)
     def queue(self, topic: str, **settings: Unpack[QueueSettings[ReadT]]) -> Queue[ReadT]:
-        """As :meth:`raftlog.Log.queue`, but an unknown topic is reported only at the first use."""
+        """Open a task queue, like :meth:`raftlog.Log.queue`. An unknown topic is reported only on first
+        use.
+        """
         queue = Queue(self._connected(), validate_topic_name(topic), QueueConfig.model_validate(settings))
         self._on_loop().handles.append(queue)
         return queue
@@ -225,7 +229,9 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
     def table(
         self, topic: str, *, value_deserializer: Any = None, key_serde: Serde[Any] | None = None
     ) -> Table:
-        """As :meth:`raftlog.Log.table`; use it in an ``async with``. An unknown topic is reported there."""
+        """Open a table, like :meth:`raftlog.Log.table`. Use it in an ``async with``, which raises if the
+        topic is unknown.
+        """
         table = Table(self._connected(), validate_topic_name(topic), value_deserializer, key_serde)
         self._on_loop().handles.append(table)
         return table
@@ -233,7 +239,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
     def run(
         self, name: str, serde: Serde[ValueT] | None = None, *, retention_ms: Span | None = RETENTION_MS
     ) -> Run[ValueT]:
-        """As :meth:`raftlog.Log.run`; use it in an ``async with``, which takes over the run."""
+        """Open a run, like :meth:`raftlog.Log.run`. Use it in an ``async with``, which takes over the run."""
         run = Run(self._connected(), name, serde or json, retention_ms)
         self._on_loop().handles.append(run)
         return run
@@ -249,8 +255,11 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         until: Literal["end"] | None = None,
         **settings: Unpack[ProcessSettings],
     ) -> Processing:
-        """As :meth:`raftlog.Log.process`, on this loop. ``fn`` may be asynchronous. If it is not, it blocks
-        the loop and should be short. Only the blocking Log can start several workers."""
+        """Process records on the running event loop, like :meth:`raftlog.Log.process`.
+
+        ``fn`` may be asynchronous. A synchronous ``fn`` blocks the loop, so it should be fast. Only the
+        blocking Log can start several workers.
+        """
         if workers != 1:
             raise ConfigError(
                 f"workers={workers}: raftlog.aio has one worker, on its own loop; use raftlog.Log for more"
@@ -269,52 +278,55 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         limit: int = 100,
         after: str | None = None,
     ) -> list[TaskDetails]:
-        """As :meth:`raftlog.Log.tasks`."""
+        """List a queue's unfinished tasks. See :meth:`raftlog.Log.tasks`."""
         return await TaskAdmin(self._cluster, topic, group).some(state, limit, after)
 
     async def describe_task(
         self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
     ) -> TaskDetails:
-        """As :meth:`raftlog.Log.describe_task`."""
+        """Describe one task. See :meth:`raftlog.Log.describe_task`."""
         return await TaskAdmin(self._cluster, topic, group, source).one(task_id)
 
     async def retry_task(
         self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
     ) -> str:
-        """As :meth:`raftlog.Log.retry_task`."""
+        """Retry a task. See :meth:`raftlog.Log.retry_task`."""
         return await TaskAdmin(self._cluster, topic, group, source).retry(task_id)
 
     async def remove_task(
         self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
     ) -> bool:
-        """As :meth:`raftlog.Log.remove_task`."""
+        """Remove a task from its queue. See :meth:`raftlog.Log.remove_task`."""
         return await TaskAdmin(self._cluster, topic, group, source).remove(task_id)
 
     async def dead_letters(
         self, topic: str, *, source: str | None = None, limit: int = 100, after: str | None = None
     ) -> list[DeadLetter]:
-        """As :meth:`raftlog.Log.dead_letters`."""
+        """List dead letters. See :meth:`raftlog.Log.dead_letters`."""
         return await DeadLetterAdmin(self._cluster, topic, source).some(limit, after)
 
     async def describe_dead_letter(self, topic: str, letter: str, *, source: str | None = None) -> DeadLetter:
-        """As :meth:`raftlog.Log.describe_dead_letter`."""
+        """Describe one dead letter. See :meth:`raftlog.Log.describe_dead_letter`."""
         return await DeadLetterAdmin(self._cluster, topic, source).one(letter)
 
     async def retry_dead_letters(
         self, topic: str, letters: Letters, *, source: str | None = None
     ) -> list[LetterOutcome]:
-        """As :meth:`raftlog.Log.retry_dead_letters`."""
+        """Retry dead letters. See :meth:`raftlog.Log.retry_dead_letters`."""
         return await DeadLetterAdmin(self._cluster, topic, source).finish(letters, retry=True)
 
     async def remove_dead_letters(
         self, topic: str, letters: Letters, *, source: str | None = None
     ) -> list[LetterOutcome]:
-        """As :meth:`raftlog.Log.remove_dead_letters`."""
+        """Remove dead letters. See :meth:`raftlog.Log.remove_dead_letters`."""
         return await DeadLetterAdmin(self._cluster, topic, source).finish(letters, retry=False)
 
     async def close(self) -> None:
-        """As :meth:`raftlog.Log.close`, for everything that was created on this loop. What belongs to other
-        loops ends with them."""
+        """Close the Log and everything that it created on the running event loop, like
+        :meth:`raftlog.Log.close`.
+
+        Connections on other event loops are closed when those loops end.
+        """
         self._closed = True
         mine = self._clients.pop(asyncio.get_running_loop(), None)
         if mine is None:
@@ -362,7 +374,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         loop = asyncio.get_running_loop()
         found = self._clients.get(loop)
         if found is None:
-            # drop closed loops; their connections have ended with them
+            # Forget closed event loops. Their connections were closed when they ended.
             self._clients = {each: known for each, known in self._clients.items() if not each.is_closed()}
             found = self._clients[loop] = _OnLoop(self._client(self._bootstrap))
         found.handles = [handle for handle in found.handles if not handle.closed]
@@ -375,15 +387,19 @@ class _OnLoop:
     def __init__(self, cluster: ClusterClient) -> None:
         self.cluster = cluster
         self.producers: weakref.WeakKeyDictionary[Producer, None] = weakref.WeakKeyDictionary()
-        """The producers that the user still holds. The cores of the others deliver their last records."""
+        """The producers that the user still references. If a producer is garbage-collected, its
+        ``ProducerCore`` still delivers the remaining records.
+        """
         self.handles: list[Consumer | Processing | Queue | Run | Table] = []
         if sys.get_asyncgen_hooks().finalizer is not None:
             cluster.ending = _close_at_the_end(cluster)
 
 
 def _close_at_the_end(cluster: ClusterClient) -> AsyncGenerator[None]:
-    """Have the connections closed at the end of the event loop, when ``asyncio.run`` closes all open
-    asynchronous generators."""
+    """Arrange for the connections to be closed when the event loop ends.
+
+    This relies on ``asyncio.run``, which closes all unfinished asynchronous generators before it returns.
+    """
 
     async def wait() -> AsyncGenerator[None]:
         try:

@@ -1,4 +1,4 @@
-"""Memory for bytes that are about to arrive, from a socket or a file."""
+"""Allocates uninitialised buffers for data that is about to be read from a socket or a file."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ _allocate.restype = ctypes.py_object
 
 
 def unwritten_buffer(size: int) -> bytearray:
-    """A buffer of any content. ``bytearray(size)`` would fill it with zeros, which takes about as long as to
-    copy what arrives."""
+    """Return an uninitialised buffer of ``size`` bytes.
+
+    ``bytearray(size)`` would zero the memory, which takes about as long as copying the incoming data.
+    """
     buffer: bytearray = _allocate(None, size)
     return buffer

@@ -1,12 +1,13 @@
 """Settings of topics, producers, consumers and brokers.
 
-There is one model for each of them. Settings have Python names (``retention_ms``). Kafka's dotted names work
-too (``retention.ms``), even if the Python name is another word (``batch.size`` is ``batch_bytes``). Every
-invalid setting is a ConfigError that names it. For an unknown name, the error suggests the most similar one,
-or says what raftlog has instead.
+Each of these has its own pydantic model. Settings have Python names (``retention_ms``). Kafka's dotted names
+work too (``retention.ms``), even where the Python name is different (``batch.size`` is ``batch_bytes``). An
+invalid setting raises a ConfigError that names it. For an unknown name, the error suggests the most similar
+setting, or says what raftlog offers instead.
 
-Times and sizes may be texts with a unit, such as "7d" and "1GiB" (``raftlog.units``). A bare number is
-milliseconds if the name has ``_ms``, bytes if it has ``_bytes``, and seconds for all other times.
+Durations and sizes may be strings with a unit, such as "7d" and "1GiB" (``raftlog.units``). A bare number is
+in milliseconds if the name contains ``_ms``, in bytes if it contains ``_bytes``, and in seconds for all other
+durations.
 """
 
 from __future__ import annotations
@@ -61,31 +62,35 @@ FLUSH_INTERVAL_MS_MAX: Final = 60_000
 
 
 class Settings(BaseModel):
-    """Base of all settings. They are immutable, and the constructor raises ConfigError if one is invalid."""
+    """Base class of all settings models. Instances are immutable, and the constructor raises ConfigError for
+    an invalid setting.
+    """
 
     model_config = ConfigDict(
         extra="forbid",
         frozen=True,
         validate_default=False,
         arbitrary_types_allowed=True,
-        hide_input_in_errors=True,  # pydantic's are the causes of ours
+        hide_input_in_errors=True,  # pydantic's errors are chained to ours, so they must not show secrets.
         defer_build=True,  # most processes use one or two of these models
     )
 
     kafka_names: ClassVar[Mapping[str, str]] = {}
-    """Kafka's name -> the name here, if they differ by more than dots."""
+    """Maps Kafka's name of a setting to raftlog's name, where they differ by more than dots and
+    underscores.
+    """
 
     kafka_only: ClassVar[Mapping[str, str]] = {}
-    """Kafka's name of a setting that raftlog does not have -> what the error says about it."""
+    """Maps the name of a Kafka setting that raftlog lacks to the explanation shown in the error message."""
 
     kafka_stored: ClassVar[Mapping[str, kafka_settings.Stored]] = {}
-    """Kafka's name of a setting that is accepted and only stored."""
+    """The Kafka settings that raftlog accepts and stores but does not act on, by their Kafka names."""
 
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
-    """Value of ``semantics`` -> the settings that it implies."""
+    """Maps each value of ``semantics`` to the settings that it implies."""
 
     in_seconds: ClassVar[frozenset[str]] = frozenset({"retry_delay", "stop_timeout", "time_limit"})
-    """Settings that are seconds, although their names do not say so."""
+    """The settings that are measured in seconds, although their names have no unit suffix."""
 
     def __init__(self, **values: Any) -> None:
         named = self._by_field_name(values)
@@ -103,17 +108,17 @@ class Settings(BaseModel):
         return [(name, _shown(value)) for name, value in super().__repr_args__()]
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
-        """Unpickle. A setting that is newer than the release which pickled this gets its default."""
+        """Restore a pickled instance. Settings added after the release that pickled it get their defaults."""
         super().__setstate__(state)
         for name, field in type(self).model_fields.items():
             self.__dict__.setdefault(name, field.default)
 
     @classmethod
     def model_validate(cls, obj: Any, **_options: Any) -> Self:
-        """Make settings from a mapping with Python's or Kafka's names. None means all defaults.
+        """Create settings from a mapping with Python or Kafka names, or with all defaults if ``obj`` is None.
 
         Raises:
-            ConfigError: this is not a mapping, or a setting is invalid.
+            ConfigError: ``obj`` is not a mapping, or a setting is invalid.
         """
         if isinstance(obj, cls):
             return obj
@@ -125,27 +130,29 @@ class Settings(BaseModel):
 
     @classmethod
     def names_of(cls, given: Iterable[str]) -> set[str]:
-        """The settings' own names, for names that may be Kafka's.
+        """Return the field names of the given settings, which may be spelled as in Python or as in Kafka.
 
         Raises:
-            ConfigError: one is unknown, or given twice.
+            ConfigError: a setting is unknown, or is given twice.
         """
         return set(cls._by_field_name(dict.fromkeys(given)))
 
     @classmethod
     def unit_of(cls, name: str) -> units.Unit | None:
-        """The unit of a setting's number, if it is a span of time or a size."""
+        """Return the unit of a setting, or None if the setting is neither a duration nor a size."""
         return "s" if name in cls.in_seconds else units.unit_of(name)
 
     @classmethod
     def _number(cls, name: str, value: Any) -> Any:
-        """The number of a value such as "7d". Other values stay as they are."""
+        """Convert a value such as "7d" to a number in the setting's unit. Other values are returned
+        unchanged.
+        """
         unit = cls.unit_of(name)
         return value if unit is None else units.number_in(unit, value, name)
 
     @classmethod
     def _name_of(cls, given: str) -> str | None:
-        """The setting's own name; None: there is no such setting."""
+        """Return the field name for a Python or Kafka setting name, or None if there is no such setting."""
         name = cls.kafka_names.get(given) or given.replace(".", "_").replace("-", "_")
         return name if name in cls.model_fields else None
 
@@ -163,12 +170,13 @@ class Settings(BaseModel):
 
     @classmethod
     def _translate(cls, values: dict[str, Any]) -> dict[str, Any]:
-        """Translate Kafka's ways to write a value. Subclasses override this."""
+        """Convert values from Kafka's notation to raftlog's. Subclasses override this."""
         return values
 
     def _implied(self) -> dict[str, Any]:
-        """Return the settings that ``semantics`` implies. ConfigError if one of them was set to another
-        value."""
+        """Return the settings that ``semantics`` implies, or raise ConfigError if an explicit setting
+        contradicts them.
+        """
         semantics = getattr(self, "semantics", None)
         implied: dict[str, Any] = {}
         for name, value in self.presets.get(semantics or "", {}).items():
@@ -214,18 +222,21 @@ def _explain(cls: type[Settings], error: ValidationError) -> str:
 
 
 def _shown(value: Any) -> Any:
-    """A setting's value for people. Those that are secret as a whole have ``repr=False``."""
+    """Return a setting's value for display, hiding any credentials in an address.
+
+    Settings that are entirely secret are hidden with ``repr=False`` instead.
+    """
     is_address = isinstance(value, str) and ("://" in value or ":" in value.rpartition("@")[0])
     return shown_address(value) if is_address else value
 
 
 def _unlimited(value: Any) -> Any:
-    """Kafka writes -1 for "no limit"."""
+    """Convert -1, which means "no limit" in Kafka, to None."""
     return None if value in (-1, "-1") else value
 
 
 def _check_serde(value: Any) -> Any:
-    """A serde has both directions."""
+    """Return ``value`` if it is None or can both serialize and deserialize. Raise ValueError otherwise."""
     if value is None or all(callable(getattr(value, each, None)) for each in ("serialize", "deserialize")):
         return value
     raise ValueError("a serde has the methods serialize and deserialize, as those of raftlog.serde do")
@@ -245,10 +256,11 @@ _DeserializerField: TypeAlias = Annotated[Deserializer | None, BeforeValidator(d
 
 class TopicConfig(Settings):
     """Settings of a topic, which are part of the replicated metadata. ``model_dump(exclude_unset=True)``
-    returns those that were set explicitly.
+    returns the settings that were set explicitly.
 
-    Kafka's other settings of topics are accepted under Kafka's names, stored and shown
-    (``raftlog.kafka_settings``). They change nothing."""
+    Kafka's other topic settings are accepted under their Kafka names, stored and shown
+    (``raftlog.kafka_settings``), but have no effect.
+    """
 
     model_config = ConfigDict(extra="allow")
 
@@ -263,49 +275,62 @@ class TopicConfig(Settings):
     kafka_stored = kafka_settings.STORED
 
     cleanup_policy: CleanupPolicy = "delete"
-    """delete: retention removes the oldest records. compact: the newest record of each key stays, and older
-    ones are removed once their segment has ended; every record needs a key. compact,delete: both. An empty
-    text: neither."""
+    """How old records are removed. With "delete", retention removes the oldest records. With "compact", the
+    newest record of each key is kept, older ones are removed once their segment is closed, and every record
+    must have a key. "compact,delete" does both, and an empty string does neither.
+    """
     retention_ms: _Limit = None
-    """Records older than this may be removed, unless ``cleanup_policy`` is "compact". Only time in which
-    brokers run counts. None: records never become too old."""
+    """Records older than this may be removed, unless ``cleanup_policy`` is "compact". Time during which the
+    brokers are stopped does not count. None means no age limit.
+    """
     retention_bytes: _Limit = None
-    """The oldest segments of a partition may be removed while it is larger than this, unless
-    ``cleanup_policy`` is "compact". None: it is never too large."""
+    """The oldest segments of a partition may be removed while the partition is larger than this, unless
+    ``cleanup_policy`` is "compact". None means no size limit.
+    """
     delete_retention_ms: int = DAY_MS
-    """Compaction keeps a tombstone, a record whose value is None, for this long, so that readers learn of the
-    deletion."""
+    """How long compaction keeps a tombstone (a record whose value is None), so that readers see the
+    deletion.
+    """
     min_cleanable_dirty_ratio: float = 0.5
-    """A partition is compacted when this part of it, in bytes, was written since it was last compacted."""
+    """A partition is compacted when this fraction of its bytes has been written since its last compaction."""
     min_compaction_lag_ms: int = 0
     """Records younger than this are not compacted."""
     max_compaction_lag_ms: int | None = None
-    """A partition is compacted, whatever ``min_cleanable_dirty_ratio`` says, when a record that was not
-    compacted yet is older than this. None: there is no such limit."""
+    """A partition is compacted, regardless of ``min_cleanable_dirty_ratio``, when it has an uncompacted
+    record older than this. None means no limit.
+    """
     segment_bytes: Annotated[int, Field(ge=64 * KIB, le=2**31 - 1)] = 128 * MIB
-    """Size of a segment file. Retention removes, and compaction reads, whole segments."""
+    """The size of a segment file. Retention and compaction work on whole segments."""
     segment_ms: Annotated[int, Field(ge=1, le=2**63 - 1)] = 7 * DAY_MS
-    """A partition's newest segment ends when its first record is older than this, even if it is smaller than
-    ``segment_bytes``. This concerns only topics with retention or compaction."""
+    """A partition's newest segment is closed when its first record is older than this, even if the segment is
+    smaller than ``segment_bytes``. This applies only to topics with retention or compaction.
+    """
     max_message_bytes: _BatchBytes = 8 * MIB
-    """Largest record batch that the topic accepts, compressed. A single record has to be smaller before it is
-    compressed."""
+    """The largest record batch that the topic accepts, after compression. A single record must be smaller
+    than this before compression.
+    """
     message_timestamp_type: Literal["CreateTime", "LogAppendTime"] = "CreateTime"
-    """CreateTime: records keep the timestamp that their producer gave them. LogAppendTime: they get the time
-    at which the partition's leader appended them."""
+    """Which timestamp records get. With "CreateTime" they keep the producer's timestamp. With "LogAppendTime"
+    they get the time at which the partition's leader appended them.
+    """
     flush: Literal["commit", "interval", "archive"] = "commit"
-    """commit: a record is acknowledged when a majority has synced it. interval: a record is acknowledged when
-    a majority has written it, and is synced within ``flush_interval_ms``; then a killed process loses
-    nothing, but a power cut may. A Kafka client chooses "interval" by creating a topic with a ``flush.ms`` of
-    at most 60000 and no ``flush.messages``. archive: as "commit", and the archive has the record, too."""
+    """When a record is acknowledged. With "commit", it is acknowledged once a majority of the replicas has
+    synced it to disk. With "interval", it is acknowledged once a majority has written it, and synced within
+    ``flush_interval_ms``. A killed process then loses nothing, but a power failure may lose records. A Kafka
+    client selects "interval" by creating a topic with a ``flush.ms`` of at most 60000 and no
+    ``flush.messages``. "archive" is like "commit", but also waits until the record is in the archive.
+    """
     flush_interval_ms: Annotated[int, Field(ge=1, le=2**63 - 1)] = 1000
-    """With ``flush="interval"``: how soon records are synced, at most 60,000. Without effect otherwise."""
+    """With ``flush="interval"``, records are synced within this time, which must be at most 60,000. With
+    other flush modes this setting has no effect.
+    """
     unclean_leader_election: bool = False
-    """For ``flush="interval"``, when a majority of the replicas had a power cut and may have lost the last
-    interval of acknowledged records. True: after half a minute without a leader, they continue with what they
-    have, behind a gap of offsets, so that those of lost records are not given out again. False: the partition
-    stays without a leader. True also lets consumers go on, without an error, behind records that a
-    partition's only replica has lost."""
+    """What a partition with ``flush="interval"`` does when a majority of its replicas had a power failure and
+    may have lost the last interval of acknowledged records. If True, the replicas continue with the records
+    that they have after half a minute without a leader. They leave a gap in the offsets, so that the offsets
+    of lost records are not reused. If False, the partition stays without a leader. True also lets consumers
+    skip, without an error, records that a partition's only replica has lost.
+    """
 
     @classmethod
     def _name_of(cls, given: str) -> str | None:
@@ -319,7 +344,7 @@ class TopicConfig(Settings):
         except ConfigError:
             if name not in kafka_settings.COMPACTION:
                 raise
-            return value  # it is refused in Kafka's words
+            return value  # _translate rejects the value with Kafka's error message.
 
     @classmethod
     def _translate(cls, values: dict[str, Any]) -> dict[str, Any]:
@@ -334,7 +359,7 @@ class TopicConfig(Settings):
         return values
 
     def kafka_value(self, name: str) -> str:
-        """The value of one of Kafka's settings that are only stored, as Kafka writes it."""
+        """Return the value, in Kafka's notation, of a Kafka setting that raftlog only stores."""
         default = self.kafka_stored[name].default
         if name == "flush.messages" and self.flush == "interval":
             default = kafka_settings.NEVER
@@ -342,16 +367,19 @@ class TopicConfig(Settings):
 
     @property
     def is_compacted(self) -> bool:
-        """Whether compaction removes records that have a newer one of the same key."""
+        """Whether compaction removes records for which a newer record with the same key exists."""
         return "compact" in self.cleanup_policy
 
     @property
     def doubt(self) -> str | None:
-        """What looks like a slip, by which records would go far too early or never; None: nothing does."""
+        """A warning if the retention settings look like a mistake that would remove records far too early or
+        never, and None otherwise.
+        """
         if self.cleanup_policy == "compact" and (self.retention_ms or self.retention_bytes):
             return "retention has no effect with cleanup_policy='compact', but with 'compact,delete'"
         ms = self.retention_ms or 0
-        is_odd = ms % 1000 or (ms % 86_400 == 0 and ms % 60_000)  # 3600 and 604800, or the seconds of 5 days
+        # Detect a value that was probably meant as seconds, such as 3600, 604800 or 432000 (5 days).
+        is_odd = ms % 1000 or (ms % 86_400 == 0 and ms % 60_000)
         if is_odd and ms < DAY_MS and self.has_retention:
             return f"retention_ms={ms} keeps records for only {units.say('ms', ms)}; a week is written 7d"
         return None
@@ -363,8 +391,9 @@ class TopicConfig(Settings):
 
     @property
     def segment_ms_max(self) -> int:
-        """How old the first record of a partition's newest segment becomes before the segment ends. As in
-        Kafka, ``max_compaction_lag_ms`` limits it too."""
+        """The age of its first record at which a partition's newest segment is closed. As in Kafka, this is
+        ``segment_ms``, capped by ``max_compaction_lag_ms`` for compacted topics.
+        """
         lag_ms = self.max_compaction_lag_ms
         return self.segment_ms if lag_ms is None or not self.is_compacted else min(self.segment_ms, lag_ms)
 
@@ -406,41 +435,52 @@ class ProducerConfig(Settings):
     }
 
     semantics: Semantics | None = None
-    """The delivery semantics, which imply other settings. A setting that contradicts them is refused."""
+    """The delivery semantics, which imply other settings. A setting that contradicts them is rejected."""
     acks: Literal["all", 0] = "all"
-    """all: a majority of the replicas acknowledges each record, and the producer is idempotent. 0: records
-    are sent once, and not acknowledged."""
+    """With "all", a majority of the replicas acknowledges each record, and the producer is idempotent. With
+    0, records are sent once and not acknowledged.
+    """
     linger_ms: Annotated[int, Field(ge=0, le=60_000)] = 5
-    """How long a batch that is not full waits for more records. It does not wait if somebody waits for its
-    result, or for room in the buffer."""
+    """How long a batch that is not full waits for more records. The batch is sent immediately if a caller is
+    waiting for its result or for room in the buffer.
+    """
     batch_bytes: _BatchBytes = 256 * KIB
-    """A batch is sent when it has reached this size, uncompressed. A larger record gets its own batch.
-    ``send_batch`` makes batches of up to 1 MiB, unless this is set."""
+    """A batch is sent when it reaches this size before compression. A larger record gets its own batch.
+    Unless this is set, ``send_batch`` builds batches of up to 1 MiB.
+    """
     buffer_bytes: Annotated[int, Field(ge=64 * KIB)] = 64 * MIB
-    """Limit for the records that are not acknowledged yet, in all partitions together. ``send`` blocks above
-    it."""
+    """The maximum total size of unacknowledged records, across all partitions. ``send`` blocks when the limit
+    is reached.
+    """
     compression: _Compression = "lz4"
     """How batches are compressed: lz4, zstd or none."""
     delivery_timeout_ms: Annotated[int, Field(ge=1)] = 120_000
-    """A record is acknowledged, or has failed, within this time after ``send``."""
+    """A record is either acknowledged or fails within this time after ``send``."""
     request_timeout_ms: Annotated[int, Field(ge=1)] = 10_000
-    """How long to wait for the response to one attempt."""
+    """How long to wait for the response to a single produce attempt."""
     max_block_ms: Milliseconds = 60_000
-    """How long ``send`` may wait for room in the buffer, or for a topic's metadata. Then it raises BufferFull
-    or the reason."""
+    """How long ``send`` may wait for room in the buffer or for a topic's metadata. After that it raises
+    BufferFull, or the error that kept it from getting the metadata.
+    """
     max_in_flight: Annotated[int, Field(ge=1, le=5)] = 5
-    """Batches in flight per partition, whose order is kept at any value. At most 5, because a partition
-    remembers the last five of each producer."""
+    """The maximum number of batches in flight per partition. Order is preserved at any value. The limit is 5
+    because a partition remembers only the last five batches of each producer.
+    """
     key_serializer: _SerializerField = None
-    """Makes bytes of keys: a function, or one of ``raftlog.serde``. None: keys are bytes."""
+    """Converts keys to bytes. Pass a function or a serde from ``raftlog.serde``. By default, keys must
+    already be bytes.
+    """
     value_serializer: _SerializerField = None
-    """The same for values."""
+    """Converts values to bytes. Pass a function or a serde from ``raftlog.serde``. By default, values must
+    already be bytes.
+    """
     transactional_id: Annotated[str, Field(min_length=1, max_length=ID_LENGTH_MAX)] | None = None
     """Identifies a transactional producer across restarts. A new producer with the same id fences the old
     one."""
     transaction_timeout_ms: Annotated[int, Field(ge=1, le=15 * 60_000)] = 60_000
-    """The coordinator aborts a transaction that is open for longer. Its producer gets TransactionTimedOut,
-    and can begin the next one."""
+    """The coordinator aborts a transaction that stays open for longer than this. The producer then gets
+    TransactionTimedOut, and can begin the next transaction.
+    """
 
     @classmethod
     def _translate(cls, values: dict[str, Any]) -> dict[str, Any]:
@@ -483,57 +523,73 @@ class ConsumerConfig(Settings):
     }
 
     semantics: Semantics | None = None
-    """The delivery semantics, which imply other settings. A setting that contradicts them is refused."""
+    """The delivery semantics, which imply other settings. A setting that contradicts them is rejected."""
     group: Annotated[str, Field(min_length=1, max_length=ID_LENGTH_MAX)] | None = None
     """The consumer group, whose members share the topics' partitions."""
     assign: tuple[TopicPartition, ...] | None = None
-    """Read only these partitions. Without ``group`` and ``assign`` a consumer reads all partitions."""
+    """Read only these partitions. A consumer with neither ``group`` nor ``assign`` reads all partitions."""
     isolation: Literal["read_committed", "read_uncommitted"] = "read_committed"
-    """read_uncommitted: also records of open and aborted transactions."""
+    """The isolation level. With "read_uncommitted", the consumer also reads the records of open and aborted
+    transactions.
+    """
     auto_offset_reset: Literal["earliest", "latest", "none"] = "earliest"
-    """Where to begin in a partition without a committed offset, or whose committed offset no longer exists,
-    as after the topic was deleted and created again. none: raise OffsetOutOfRange. A group that begins at the
-    latest record commits that offset, and reads partitions that are added later from their beginning."""
+    """Where to start in a partition that has no committed offset, or whose committed offset no longer exists
+    (for example, after the topic was deleted and recreated). "none" raises OffsetOutOfRange. A group that
+    starts at the latest record commits that offset, and reads partitions that are added later from their
+    beginning.
+    """
     auto_commit: bool = False
-    """Commit what was processed, so that it is processed at least once. Records count as processed when the
-    program asks for the next ones, and when it closes the consumer. Positions are committed every few
-    seconds, and before a partition is given up. Without this setting only ``commit()`` does that."""
+    """Commit offsets automatically after processing, which gives at-least-once semantics. Records count as
+    processed when the program polls for the next ones or closes the consumer. Offsets are committed every few
+    seconds, and before a partition is revoked. Without this setting, only ``commit()`` commits them.
+    """
     enable_auto_commit: bool = False
-    """``poll`` commits the offsets of its records before it returns them, so they are processed at most once.
-    Most programs want ``auto_commit``."""
+    """Make ``poll`` commit the offsets of its records before it returns them, which gives at-most-once
+    semantics. Most programs want ``auto_commit`` instead.
+    """
     session_timeout_ms: Annotated[int, Field(ge=100, le=1_800_000)] = 30_000
     """A member that sends no heartbeats for this long is removed from the group. Heartbeats are sent in the
-    background. When a process ends its connection breaks, and the member is removed after a second; so this
-    setting matters only if a process hangs or the network fails."""
+    background. When a process exits, its connection breaks and the member is removed after a second, so this
+    setting matters only if a process hangs or the network fails.
+    """
     rebalance_timeout_ms: Annotated[int, Field(ge=100, le=1_800_000)] = 300_000
-    """A consumer gives up a partition that is to move to another member at its next ``poll``, ``commit``
-    without offsets, or ``close``. If that takes longer than this, the partition is taken from it."""
+    """How long a consumer may take to release a partition that is moving to another member. The consumer
+    releases it in its next ``poll``, ``commit`` without offsets, or ``close``. After this timeout, the
+    partition is taken away from it.
+    """
     assignor: Literal["uniform", "sticky"] = "uniform"
-    """How the group's partitions are assigned. uniform: evenly, and then with the fewest moves. sticky: with
-    the fewest moves. The setting of the member that joined last counts."""
+    """How the group's partitions are assigned. "uniform" balances them evenly first, and then minimises
+    moves. "sticky" minimises moves. The group uses the setting of the member that joined last.
+    """
     on_assigned: _Callback = None
-    """Called with a list of the partitions that the consumer gets, before it reads them, so that it can seek
-    there. Like the next two it is called by ``poll`` and similar methods, on their thread, and they raise its
-    exceptions."""
+    """Called with the list of newly assigned partitions before the consumer reads them, so that it can seek
+    in them. Like ``on_revoked`` and ``on_lost``, it runs inside ``poll`` and similar methods, on the caller's
+    thread, and its exceptions propagate from those methods.
+    """
     on_revoked: _Callback = None
-    """Called with the partitions that move to another member, so that the consumer can commit their offsets
-    before."""
+    """Called with the partitions that are about to move to another member, so that the consumer can commit
+    their offsets first.
+    """
     on_lost: _Callback = None
-    """Called with partitions that the consumer has lost, and other members may read already. Default:
-    ``on_revoked``."""
+    """Called with the partitions that the consumer has lost, which other members may already be reading.
+    Defaults to ``on_revoked``.
+    """
     value_deserializer: _DeserializerField = None
-    """Reads values: a function, or one of ``raftlog.serde``. None: values are bytes. Keys always are."""
+    """Converts values from bytes. Pass a function or a serde from ``raftlog.serde``. By default, values are
+    returned as bytes. Keys are always returned as bytes.
+    """
     max_poll_records: Annotated[int, Field(ge=1)] = 500
-    """The most records that ``poll`` returns, unless its argument says otherwise."""
+    """The maximum number of records that ``poll`` returns, unless its argument overrides this."""
     fetch_bytes_max: Annotated[int, Field(ge=1 * KIB, le=BATCH_BYTES_LIMIT)] = 8 * MIB
-    """The most bytes of one fetch from a broker. A single batch may be larger."""
+    """The maximum size of one fetch from a broker. A single batch may exceed it."""
     partition_fetch_bytes: Annotated[int, Field(ge=1 * KIB, le=BATCH_BYTES_LIMIT)] = 1 * MIB
-    """The most bytes of one partition in a fetch."""
+    """The maximum number of bytes that a fetch returns for one partition."""
     prefetch_bytes: Annotated[int, Field(ge=64 * KIB)] = 32 * MIB
-    """Fetching pauses while more bytes are fetched and not yet returned by ``poll``, in all partitions
-    together."""
+    """Fetching pauses while more than this many bytes, across all partitions, have been fetched but not yet
+    returned by ``poll``.
+    """
     fetch_wait_ms: Annotated[int, Field(ge=0, le=60_000)] = 500
-    """How long a broker waits for new records before it answers a fetch with none."""
+    """How long a broker waits for new records before it sends an empty fetch response."""
     request_timeout_ms: Annotated[int, Field(ge=1)] = 10_000
     """How long to wait for a response, in addition to ``fetch_wait_ms``."""
 
@@ -558,32 +614,43 @@ class ConsumerConfig(Settings):
 
 
 class QueueConfig(Settings):
-    """Settings of a queue of tasks."""
+    """Settings of a task queue."""
 
     group: Annotated[str, Field(min_length=1, max_length=ID_LENGTH_MAX)] = "workers"
-    """Each task goes to one worker of each group."""
+    """The worker group. Each task is delivered to one worker in each group."""
     serde: _SerdeField = None
-    """Makes bytes of tasks and results, and reads them: one of ``raftlog.serde``, or an object with
-    ``serialize`` and ``deserialize``. None: both are bytes."""
+    """Converts tasks and results to and from bytes. Pass a serde from ``raftlog.serde``, or an object with
+    ``serialize`` and ``deserialize``. By default, tasks and results are bytes.
+    """
     retries: Annotated[int, Field(ge=0, le=1000)] = 3
-    """How often a task is tried again. After that it goes to the topic of dead letters."""
+    """How many times a failed task is retried before it goes to the dead-letter topic."""
     retry_delay: Annotated[float, Field(ge=0, le=86_400)] = 1.0
-    """Seconds until a task that has failed is tried again; each time twice as long, up to an hour."""
+    """The delay in seconds before a failed task is retried. It doubles with each retry, up to an hour."""
     time_limit: Annotated[float, Field(gt=0, le=31_536_000)] | None = None
-    """Seconds after which a task counts as failed and others get it. None: a worker has its tasks for as long
-    as it lives."""
+    """The number of seconds after which a task counts as failed and is delivered to another worker. By
+    default, a worker keeps its tasks for as long as it is alive.
+    """
     dead_letters: str | None = None
-    """The topic for tasks that fail for good. Default: the queue's name with ".dead" appended. It is created
-    if it does not exist."""
+    """The dead-letter topic, for tasks that fail permanently. Defaults to the queue's name with ".dead"
+    appended. The topic is created if it does not exist.
+    """
     order: Literal["none", "key", "priority"] = "none"
-    """key: one task of a key at a time, in the order in which they were put there. priority: those that were
-    put with a higher one first. All workers of the group need the same setting."""
+    """The order in which tasks are delivered. With "key", tasks with the same key run one at a time, in the
+    order in which they were enqueued. With "priority", tasks with a higher priority go first. All workers of
+    the group must use the same setting.
+    """
     rate_limit: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
-    """So many tasks begin in a second, at all workers together. All of them need the same setting."""
+    """The maximum number of tasks that start per second, across all workers. All workers must use the same
+    setting.
+    """
     key_rate_limit: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
-    """The same for the tasks of each key. Other keys do not wait for them."""
+    """The maximum number of tasks that start per second for each key. A throttled key does not delay other
+    keys.
+    """
     results: Literal["keep", "none"] = "keep"
-    """none: nobody asks what tasks have come to, so there is no topic of results."""
+    """Whether the results of tasks are kept. With "none" they are discarded, and no results topic is
+    created.
+    """
 
 
 class ProcessConfig(Settings):
@@ -592,35 +659,42 @@ class ProcessConfig(Settings):
     semantics: Semantics = "exactly-once"
     """The delivery semantics."""
     retries: Annotated[int, Field(ge=0)] = 3
-    """How often the function is called again for a record for which it has raised an exception. With
-    "at-most-once" it is 0 unless it is set, because each call may have effects."""
+    """How many times the function is retried for a record on which it raised an exception. With
+    "at-most-once" the default is 0, because each call may have side effects.
+    """
     on_error: Literal["dead-letters", "raise"] = "dead-letters"
-    """What becomes of a record for which the function still raises, or whose outputs are refused.
-    dead-letters: it goes to that topic. raise: the worker stops there, and ``wait()`` raises
-    ProcessingFailed."""
+    """What to do with a record on which the function still raises after all retries, or whose outputs are
+    rejected. With "dead-letters", the record goes to the dead-letter topic. With "raise", the worker stops at
+    that record, and ``wait()`` raises ProcessingFailed.
+    """
     order: Literal["partition", "none", "key"] = "partition"
-    """partition: the workers share the partitions, and each partition's records are processed in their order.
-    none: they share the records, so there may be any number of workers. key: the same, and one record of a
-    key is processed at a time, in their order."""
+    """How the work is divided. With "partition", the workers divide the partitions, and each partition's
+    records are processed in order. With "none", they divide the records, so there can be any number of
+    workers. "key" is like "none", but records with the same key are processed one at a time, in order.
+    """
     dead_letters: str | None = None
-    """The dead-letter topic, for records for which the function still raises. Default: the source's name with
-    ".dead" appended. It is created if it does not exist."""
+    """The dead-letter topic, for records on which the function still raises after all retries. Defaults to
+    the source's name with ".dead" appended. The topic is created if it does not exist.
+    """
     batch_records: Annotated[int, Field(ge=1)] = 500
-    """The most records in a transaction."""
+    """The maximum number of input records in one transaction."""
     batch_bytes: Annotated[int, Field(ge=1)] = 1 * MIB
-    """A batch with so many bytes of values does not wait for more records."""
+    """A batch stops waiting for more records once its values total this many bytes."""
     batch_ms: Milliseconds = 5
     """How long a batch that is not full waits for more records."""
     transaction_timeout_ms: Annotated[int, Field(ge=1000, le=15 * 60_000)] = 15_000
-    """A transaction is open only while its results are written. If a worker dies meanwhile, readers of the
-    topic wait for this long, unless a worker with the same ``transactional_id`` replaces it."""
+    """The transaction timeout. A transaction is open only while its results are being written. If a worker
+    dies during that time, readers of the topic wait for this long, unless a worker with the same
+    ``transactional_id`` replaces it.
+    """
     transactional_id: Annotated[str, Field(min_length=1, max_length=200)] | None = None
-    """Identifies this worker, so that it can continue at once when it is started again. Only one worker may
-    have it at a time. Default: a new one at each start."""
+    """Identifies this worker, so that it can resume immediately after a restart. Only one worker may use an
+    id at a time. By default, a new id is generated at each start.
+    """
     consumer: dict[str, Any] = {}
-    """Further settings of the consumer."""
+    """Additional settings for the consumer."""
     producer: dict[str, Any] = {}
-    """Further settings of the producer."""
+    """Additional settings for the producer."""
     actor_options: dict[str, Any] = {}
     """Options of the workers' Ray actors, such as ``num_cpus``, if there are several workers."""
     on_step: Callable[[str], None] | None = None
@@ -647,89 +721,115 @@ class BrokerConfig(Settings):
     kafka_only = kafka_settings.BROKER
 
     election_timeout_ms: Annotated[int, Field(ge=10)] = 1000
-    """A follower that hears nothing from its leader for one to two times this long campaigns."""
+    """A follower starts an election if it hears nothing from its leader for one to two times this long."""
     heartbeat_ms: Annotated[int, Field(ge=1)] = 100
-    """How often brokers tell each other that they live, and leaders their followers."""
+    """How often brokers send heartbeats to each other, and leaders to their followers."""
     quiet_after_ms: Annotated[int, Field(ge=0)] = 500
-    """A partition that is idle for this long stops its own heartbeats. 0: it never stops them."""
+    """A partition that has been idle for this long is quiesced, which means that it stops sending its own
+    heartbeats. 0 disables quiescing.
+    """
     rank_delay_ms: Annotated[int, Field(ge=0)] = 50
-    """If the connection to the leader's broker breaks, the n-th of the other replicas campaigns after n times
-    this."""
+    """Staggers elections. If the connection to the leader's broker breaks, the n-th of the remaining replicas
+    starts an election after n times this delay.
+    """
     preferred_leader_after_ms: Annotated[int, Field(ge=0)] = 5000
-    """A partition's preferred leader gets leadership back when it has been up to date for 1 to 1.5 times this
-    long."""
+    """Leadership returns to a partition's preferred leader once that replica has been up to date for 1 to 1.5
+    times this long.
+    """
     append_bytes_max: Annotated[int, Field(ge=1 * KIB)] = 1 * MIB
-    """The most bytes of entries in one message to a follower."""
+    """The maximum total size of the entries in one message to a follower."""
     inflight_messages_max: Annotated[int, Field(ge=1)] = 16
-    """The most messages with entries that are in flight to a follower."""
+    """The maximum number of append messages in flight to a follower."""
     inflight_bytes_max: Annotated[int, Field(ge=1 * KIB)] = 8 * MIB
-    """The most bytes of entries that are in flight to a follower."""
+    """The maximum total size of the entries in flight to a follower."""
     uncommitted_bytes_max: Annotated[int, Field(ge=1 * MIB)] = 64 * MIB
-    """Limit for the uncommitted entries of a partition. Above it, produce requests are refused as Busy."""
+    """The maximum total size of a partition's uncommitted entries. Above it, produce requests are rejected
+    with Busy.
+    """
     cache_bytes_max: Annotated[int, Field(ge=0)] = 4 * MIB
-    """Recent entries of a partition that are kept in memory for followers, until the partition is idle."""
+    """How many bytes of a partition's recent entries are cached in memory for followers. The cache is dropped
+    when the partition is idle.
+    """
     connection_bytes_max: Annotated[int, Field(ge=1 * MIB)] = 64 * MIB
-    """Limit for the requests of one connection that are in flight. Above it, the connection is not read."""
+    """The maximum total size of one connection's in-flight requests. Above it, the broker stops reading from
+    the connection.
+    """
     broker_bytes_max: Annotated[int, Field(ge=1 * MIB)] = 512 * MIB
-    """The same limit for the requests of all connections together."""
+    """The maximum total size of in-flight requests across all connections. Above it, the broker stops reading
+    new requests.
+    """
     snapshots_sent_max: Annotated[int, Field(ge=1)] = 2
-    """The most snapshots that a broker sends at the same time."""
+    """The maximum number of snapshots that a broker sends concurrently."""
     producer_expiry_ms: Annotated[int, Field(ge=1000)] = DAY_MS
     """A partition forgets a producer that has not written to it for this long."""
     internal_partitions: Annotated[int, Field(ge=1, le=1000)] = 8
-    """Partitions of each internal topic (groups, transactions). It is used when the topic is created, and
-    cannot be changed later."""
+    """The number of partitions of each internal topic (groups, transactions). It applies when the topic is
+    created, and cannot be changed later.
+    """
     internal_segment_bytes: Annotated[int, Field(ge=64 * KIB, le=2**31 - 1)] = 8 * MIB
-    """Segment size of the internal topics, used when they are created. Their partitions keep two or three
-    segments."""
+    """The segment size of the internal topics, which applies when they are created. Each of their partitions
+    keeps two or three segments.
+    """
     offsets_retention_ms: Annotated[int, Field(ge=1000)] = 7 * DAY_MS
-    """Offsets of a group without members are removed when they are this old."""
+    """The committed offsets of a group without members are removed when they are this old."""
     transaction_timeout_ms_max: Annotated[int, Field(ge=1000)] = 15 * 60_000
-    """The longest time for which a producer may keep a transaction open."""
+    """The longest transaction timeout that a producer may request."""
     transactional_id_expiry_ms: Annotated[int, Field(ge=1000)] = 7 * DAY_MS
     """A transactional id that is not used for this long is removed."""
     metrics_interval_ms: Annotated[int, Field(ge=0)] = 5000
-    """How often brokers pass metrics to Ray. 0: never. Ray exports them every 10 seconds."""
+    """How often brokers report metrics to Ray, which exports them every 10 seconds. 0 disables reporting."""
     metrics_series_max: Annotated[int, Field(ge=1)] = 1000
-    """The most series that a broker exposes of one metric. If topics, groups and partitions need more, their
-    values are added up."""
+    """The maximum number of time series that a broker exposes for one metric. If topics, groups and
+    partitions would need more, their values are aggregated.
+    """
     kafka_port: Annotated[int, Field(ge=0, le=65535)] | None = None
-    """The port at which Kafka clients reach a broker (docs/KAFKA_CLIENTS.md); None: they cannot. 0: any free
-    port. If the port is taken, as by another broker on the same node, a broker takes any free one."""
+    """The port on which a broker accepts Kafka clients (docs/KAFKA_CLIENTS.md). By default, Kafka clients
+    cannot connect. If the port is 0, or is in use (for example by another broker on the same node), the
+    broker picks a free port.
+    """
     kafka_host: Annotated[str, Field(min_length=1)] = "127.0.0.1"
-    """The address to which ``kafka_port`` is bound; "0.0.0.0": all addresses of the node. Whoever reaches it
-    may read, write and delete everything, unless clients have to log in."""
+    """The address to which ``kafka_port`` is bound. "0.0.0.0" binds all addresses of the node. Unless clients
+    are required to log in, any client that can reach the port may read, write and delete everything.
+    """
     kafka_advertised: Annotated[str, Field(min_length=1)] | None = None
-    """Where brokers tell Kafka clients to connect, if it is not that address: "host:port", or "host" with the
-    same port. {broker_id} stands for the broker's id."""
+    """The address that brokers advertise to Kafka clients, if it differs from the bound address. Write
+    "host:port", or "host" to keep the port. {broker_id} is replaced with the broker's id.
+    """
     kafka_auto_create: bool = True
-    """Whether a topic is created when a Kafka client asks for one that does not exist, unless the client says
-    that it should not be. So a deleted topic comes back if a client still uses it, as in Kafka."""
+    """Whether a missing topic is created when a Kafka client requests its metadata, unless the client opts
+    out. As in Kafka, a deleted topic therefore comes back if a client still uses it.
+    """
     num_partitions: Annotated[int, Field(ge=1, le=10_000)] = 1
-    """How many partitions a topic gets if a Kafka client does not say."""
+    """The number of partitions of a new topic, if a Kafka client does not specify one."""
     tls_cert_file: Annotated[str, Field(min_length=1)] | None = None
-    """A certificate (PEM, with those between it and its authority) that the broker shows to everybody who
-    does not know the cluster's secret, such as Kafka clients. None: one that the cluster's own authority has
-    signed. The files are read again when they change."""
+    """A certificate (PEM, including intermediate certificates) that the broker presents to clients that do
+    not know the cluster's secret, such as Kafka clients. By default it presents a certificate signed by the
+    cluster's own certificate authority. The files are reloaded when they change.
+    """
     tls_key_file: Annotated[str, Field(min_length=1)] | None = None
-    """The key of that certificate, without a password."""
+    """The private key for ``tls_cert_file``. It must not be protected by a password."""
     tls_ca_file: Annotated[str, Field(min_length=1)] | None = None
-    """Who signs the certificates of clients. None: the cluster's own authority."""
+    """The CA certificates against which client certificates are verified. Defaults to the cluster's own
+    certificate authority.
+    """
     archive: Annotated[str, Field(min_length=1)] | None = None
-    """URL of a folder in an object store, or of one in a file system that all nodes share, for the older
-    records of topics. None: they stay on the brokers' disks."""
+    """The URL of the archive, which stores the older records of topics. It is a folder in an object store, or
+    in a file system that all nodes share. By default, all records stay on the brokers' disks.
+    """
     archive_interval_ms: Annotated[int, Field(ge=1000)] = 10_000
-    """How often the whole cluster is saved in the archive. What was acknowledged since is lost if all disks
-    are lost at once."""
+    """How often a snapshot of the whole cluster is saved in the archive. If all disks are lost at once, the
+    records acknowledged since the last snapshot are lost.
+    """
     archive_linger_ms: Annotated[int, Field(ge=10)] = 250
-    """How soon one cut follows another while somebody waits for it, because of topics with
-    ``flush="archive"``."""
+    """How soon the next archive cut (cluster snapshot) is taken while writes to a topic with
+    ``flush="archive"`` are waiting for it.
+    """
     archive_cache_bytes: Annotated[int, Field(ge=16 * MIB)] = 256 * MIB
-    """How much of what was read from the archive a broker keeps in memory."""
+    """The size of a broker's in-memory cache for data read from the archive."""
     log_format: LogFormat = "text"
-    """Format of the log files of brokers and of the metadata actor."""
+    """The format of the log files of the brokers and the metadata actor."""
     log_level: LogLevel = "INFO"
-    """Level of the log files of brokers and of the metadata actor."""
+    """The log level of the brokers and the metadata actor."""
 
     def _check(self) -> None:
         if self.heartbeat_ms * 2 > self.election_timeout_ms:
@@ -744,10 +844,10 @@ class BrokerConfig(Settings):
         self.advertise(0, "", 1)
 
     def advertise(self, broker_id: int, host: str, port: int) -> tuple[str, int]:
-        """Where Kafka clients reach a broker that listens on (host, port).
+        """Return the address to advertise to Kafka clients for a broker that listens on (host, port).
 
         Raises:
-            ConfigError: ``kafka_advertised`` is no address.
+            ConfigError: ``kafka_advertised`` is not a valid address.
         """
         given = self.kafka_advertised
         if given is None:
@@ -762,7 +862,9 @@ class BrokerConfig(Settings):
 
 
 class Environment(Settings):
-    """The settings of :class:`raftlog.environment.Environment`, for programs that know them here."""
+    """A pydantic version of :class:`raftlog.environment.Environment`, kept for programs that import it from
+    this module.
+    """
 
     cluster: Annotated[str, Field(pattern=environment.CLUSTER_PATTERN)] = "default"
     data_dir: Path | None = None
@@ -779,6 +881,6 @@ class Environment(Settings):
 
     @classmethod
     def read(cls, environ: Mapping[str, str] | None = None) -> Environment:
-        """As :meth:`raftlog.environment.Environment.read`."""
+        """Read the environment variables. See :meth:`raftlog.environment.Environment.read`."""
         found = environment.Environment.read(environ)
         return cls(**{name: getattr(found, name) for name in cls.model_fields})

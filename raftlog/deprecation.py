@@ -1,4 +1,4 @@
-"""The one way in which raftlog says that something is going to go; see docs/COMPATIBILITY.md."""
+"""Emits deprecation warnings. Every deprecation in raftlog goes through here; see docs/COMPATIBILITY.md."""
 
 from __future__ import annotations
 
@@ -7,19 +7,20 @@ import warnings
 from typing import Final
 
 _NOT_THE_USERS: Final = ("raftlog", "pydantic", "typer", "click")
-"""Packages whose frames lie between a user's line and a deprecated name, setting or flag."""
+"""Packages whose stack frames are skipped, so that a warning points at the user's own code."""
 
 
 def warn_deprecated(what: str, *, since: str, instead: str) -> None:
-    """Warn at the line of the user's program that has called raftlog.
+    """Emit a deprecation warning that points at the line of the user's program that called raftlog.
 
-    It is a FutureWarning, because Python shows a DeprecationWarning only for lines of the main module, and so
-    for none in a task of Ray or in a command.
+    The category is FutureWarning. Python shows a DeprecationWarning only for code in the main module, so it
+    would be hidden in Ray tasks and in CLI commands.
 
     Args:
-        what: such as "the argument `brokers`".
-        since: the release that has first warned, such as "1.2". It goes with the next major release.
-        instead: what to use.
+        what: the deprecated feature, such as "the argument `brokers`".
+        since: the first release that warned, such as "1.2". The feature may be removed in the next major
+            release.
+        instead: what to use instead.
     """
     level, frame = 1, sys._getframe()
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_USERS:

@@ -1,20 +1,20 @@
-"""Checks that stay on under ``python -O``."""
+"""Assertions that stay enabled under ``python -O``."""
 
 from __future__ import annotations
 
 
 def ensure(condition: object, *details: object) -> None:
-    """Stop here if something does not hold that the code after it relies on.
+    """Raise AssertionError if a condition that the following code relies on does not hold.
 
-    ``assert`` is for the type checker, and for ``check_invariants``, which only tests call: ``python -O``
-    leaves it out, with all that it calls.
+    ``python -O`` removes ``assert`` statements, including any calls in them. Use ``assert`` only for the type
+    checker, and in ``check_invariants``, which only tests call.
 
     Args:
-        condition: what has to be true.
-        details: what somebody who has to find the reason wants to see. They are formatted only then.
+        condition: the condition that must be true.
+        details: values that help to debug a failure. They are formatted only if the check fails.
 
     Raises:
-        AssertionError: it is not.
+        AssertionError: the condition is false.
     """
     if not condition:
         raise AssertionError(*details)

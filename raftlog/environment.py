@@ -1,7 +1,7 @@
-"""The environment variables of raftlog, and where it keeps its files by default.
+"""raftlog's environment variables, and the default locations of its files.
 
-Every command reads them. So they are checked here by hand, and not by pydantic as other settings are
-(``raftlog.config``): importing that would take longer than most commands need otherwise.
+Every CLI command reads these variables. They are therefore validated by hand, unlike the settings in
+``raftlog.config``: importing pydantic would take longer than most commands take to run.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ _PATHS: Final = ("data_dir", "state_dir", "ca_file")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Environment:
-    """Settings from environment variables. Arguments override them.
+    """Settings from environment variables. Explicit arguments override them.
 
     Raises:
-        ConfigError: one is invalid.
+        ConfigError: a setting is invalid.
     """
 
     cluster: str = "default"
@@ -46,25 +46,28 @@ class Environment:
     state_dir: Path | None = None
     """RAFTLOG_STATE_DIR: where each node remembers the data directories of its clusters."""
     archive: str | None = None
-    """RAFTLOG_ARCHIVE: where older records go; see :func:`raftlog.start`."""
+    """RAFTLOG_ARCHIVE: the URL of the archive for older records; see :func:`raftlog.start`."""
     transport: Transport = "streams"
     """RAFTLOG_TRANSPORT: how clients connect to brokers (streams, actor or auto); see
     :func:`raftlog.connect`."""
     servers: str | None = None
-    """RAFTLOG_SERVERS: where brokers are, for clients outside Ray; see :func:`raftlog.connect`."""
+    """RAFTLOG_SERVERS: the brokers' addresses, for clients outside Ray; see :func:`raftlog.connect`."""
     user: str | None = None
-    """RAFTLOG_USER: as whom to log in."""
+    """RAFTLOG_USER: the user name to log in with."""
     password: str | None = field(default=None, repr=False)
     """RAFTLOG_PASSWORD: the user's password."""
     token: str | None = field(default=None, repr=False)
     """RAFTLOG_TOKEN: a token to log in with, instead of a password."""
     ca_file: Path | None = None
-    """RAFTLOG_CA_FILE: the certificates by which a client knows the brokers."""
+    """RAFTLOG_CA_FILE: the CA certificates with which a client verifies the brokers."""
     log_level: LogLevel = "INFO"
-    """RAFTLOG_LOG_LEVEL: level of the loggers below ``raftlog``. If it is set where a cluster is started,
-    also of its brokers' logs."""
+    """RAFTLOG_LOG_LEVEL: the level of the ``raftlog`` loggers. If it is set in the process that starts a
+    cluster, it also sets the brokers' log level.
+    """
     log_format: LogFormat = "text"
-    """RAFTLOG_LOG_FORMAT: format of the brokers' log files. It counts where the cluster is started."""
+    """RAFTLOG_LOG_FORMAT: the format of the brokers' log files. Set it in the process that starts the
+    cluster.
+    """
 
     def __post_init__(self) -> None:
         if not isinstance(self.cluster, str) or not re.fullmatch(CLUSTER_PATTERN, self.cluster):

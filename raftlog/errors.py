@@ -1,29 +1,29 @@
 """Every error that raftlog raises.
 
-Three class attributes, of which at most one is True, say what to do about an error:
+Three class attributes say how to handle an error. At most one of them is True:
 
 ============= ============================================ ================================================
 attribute     meaning                                      what to do
 ============= ============================================ ================================================
-``retriable`` the same call may succeed later              call again; the client has retried until its
-                                                           timeout
-``abortable`` the transaction cannot commit any more       abort it, and do its work again in the next one
-``fatal``     this producer, consumer or Log cannot be     close it, and open another one if the hint says
-              used any more                                so
-none of them  the call was wrong, or what it names does    correct the call
-              not exist
+``retriable`` the same call may succeed later              call again; the client has already retried until
+                                                           its timeout
+``abortable`` the transaction can no longer commit         abort it, and redo its work in a new transaction
+``fatal``     this producer, consumer or Log can no        close it, and open another one if the hint says
+              longer be used                               so
+none of them  the call was wrong, or refers to something   correct the call
+              that does not exist
 ============= ============================================ ================================================
 
-Outside of a transaction, an abortable error concerns only the records or offsets that it names. There are two
+Outside a transaction, an abortable error affects only the records or offsets that it names. Errors have two
 more attributes:
 
 ``indeterminate``
-    True: the operation may or may not have taken effect. False: it has certainly not.
+    True if the operation may or may not have taken effect, and False if it certainly has not.
 ``hint``
-    what to do, in a sentence.
+    One sentence that says what to do.
 
-Errors keep all of this when they are pickled, as by Ray, and when a broker sends them to a client: as (class
-name, message, details), from which :func:`from_wire` makes the same class again.
+Errors keep these attributes when they are pickled (for example by Ray) and when a broker sends them to a
+client. A broker sends (class name, message, details), from which :func:`from_wire` rebuilds the error.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from typing import Any, ClassVar
 
 
 class RaftlogError(Exception):
-    """Base of all errors of raftlog.
+    """Base class of all raftlog errors.
 
     Args:
         message: what happened, and to which topic, partition or setting.
-        details: plain values (str, int, float, bool, None, and lists or dicts of them), which are attributes
-            of the error. ``indeterminate`` and ``hint`` override those of the class.
+        details: plain values (str, int, float, bool, None, and lists or dicts of them), which become
+            attributes of the error. ``indeterminate`` and ``hint`` override the class's defaults.
     """
 
     retriable: ClassVar[bool] = False
@@ -78,8 +78,9 @@ def to_wire(error: RaftlogError) -> tuple[str, str, dict[str, Any]]:
 
 
 def from_wire(name: str, message: str, details: dict[str, Any]) -> RaftlogError:
-    """Make the error that :func:`to_wire` has described. A class that this release does not know becomes a
-    RaftlogError."""
+    """Rebuild an error from the output of :func:`to_wire`. A class that this release does not know becomes a
+    plain RaftlogError.
+    """
     cls = _all_subclasses().get(name)
     if cls is None:
         return RaftlogError(f"{name}: {message}", **details)
@@ -100,42 +101,43 @@ def _all_subclasses() -> dict[str, type[RaftlogError]]:
 
 
 class ConfigError(RaftlogError, ValueError):
-    """An unknown or contradictory setting, or a value out of its range.
+    """A setting is unknown, contradicts another one, or has a value that is out of range.
 
     Remedy: Correct the setting or argument that the message names.
     """
 
 
 class InvalidTopic(RaftlogError, ValueError):
-    """A topic name that is not 1 to 249 of [a-zA-Z0-9._-], or is "." or "..".
+    """A topic name is invalid. It must have 1 to 249 characters from [a-zA-Z0-9._-], and must not be "." or
+    "..".
 
-    Remedy: Choose a name of these characters.
+    Remedy: Choose a name that follows these rules.
     """
 
 
 class UnknownTopic(RaftlogError):
-    """There is no topic of that name."""
+    """There is no topic with this name."""
 
     hint = "create it with log.create_topic(name); log.topics() lists those that exist"
 
 
 class UnknownPartition(RaftlogError):
-    """The topic has no partition of that number.
+    """The topic has no partition with this number.
 
     Remedy: Partitions are numbered from 0; ``raftlog topics describe TOPIC`` lists them.
     """
 
 
 class TopicExists(RaftlogError):
-    """A topic of that name exists already."""
+    """A topic with this name already exists."""
 
     hint = "pass exist_ok=True to accept it"
 
 
 class InvalidReplicationFactor(RaftlogError, ValueError):
-    """The replication factor is higher than the number of brokers, or below 1.
+    """The replication factor is greater than the number of brokers, or less than 1.
 
-    Remedy: Ask for fewer replicas, leave the number to raftlog, or add brokers.
+    Remedy: Request fewer replicas, let raftlog choose the number, or add brokers.
     """
 
 
@@ -156,21 +158,22 @@ class RecordTooLarge(RaftlogError, ValueError):
 
 
 class SerializationError(RaftlogError, ValueError):
-    """A serializer has raised an exception for a key or value.
+    """A serializer raised an exception for a key or value.
 
     Remedy: Correct the value or the serializer. The record was not sent.
     """
 
 
 class DeserializationError(RaftlogError, ValueError):
-    """A deserializer has raised an exception for a record. Details: topic, partition, offset."""
+    """A deserializer raised an exception for a record. Details: topic, partition, offset."""
 
     hint = "seek past it with consumer.seek(topic_partition, offset + 1)"
 
 
 class ProcessingFailed(RaftlogError):
-    """A worker of ``log.process`` with ``on_error="raise"`` has stopped at a record: its function has raised,
-    which is this error's cause, or an output was refused. Details: topic, partition, offset."""
+    """A ``log.process`` worker with ``on_error="raise"`` stopped at a record. Either its function raised an
+    exception, which is this error's cause, or an output was rejected. Details: topic, partition, offset.
+    """
 
     hint = "mend the function and start it again: it goes on from what the group has committed"
 
@@ -179,19 +182,20 @@ class ProcessingFailed(RaftlogError):
 
 
 class CorruptFrame(RaftlogError, ValueError):
-    """A log frame is incomplete, has an unknown version, or its checksum does not match.
+    """A log frame (the stored form of a Raft entry) is incomplete, has an unknown version, or fails its
+    checksum.
 
-    Remedy: Brokers repair damaged logs from other replicas. If it comes again, check the broker's disk with
-    ``raftlog verify`` while the broker is stopped.
+    Remedy: Brokers repair damaged logs from other replicas. If the error recurs, stop the broker and check
+    its disk with ``raftlog verify``.
     """
 
 
 class CorruptBatch(RaftlogError, ValueError):
-    """A record batch is damaged, or its header contradicts its records. For a producer, nothing was appended.
-    For a consumer, the message names the offsets that cannot be read.
+    """A record batch is damaged, or its header contradicts its records. If a producer gets this error,
+    nothing was appended. If a consumer gets it, the message names the offsets that cannot be read.
 
-    Remedy: A producer sends the records again. A consumer seeks past them; ``raftlog consume TOPIC
-    --skip-unreadable`` reads all others.
+    Remedy: In a producer, send the records again. In a consumer, seek past them;
+    ``raftlog consume TOPIC --skip-unreadable`` reads all the other records.
     """
 
 
@@ -199,7 +203,7 @@ class CorruptBatch(RaftlogError, ValueError):
 
 
 class NotRunning(RaftlogError):
-    """No cluster of that name answers."""
+    """No cluster with this name is running or responding."""
 
     hint = "start one with raftlog.start() or `raftlog start`"
 
@@ -211,19 +215,19 @@ class NoRay(NotRunning):
 
 
 class AlreadyRunning(RaftlogError):
-    """A new cluster was requested, but one of that name is running. Nothing was changed."""
+    """A new cluster was requested, but a cluster with this name is already running. Nothing was changed."""
 
     hint = "shut it down first, or give the new cluster another name"
 
 
 class ClusterInUse(RaftlogError):
-    """``shutdown`` was refused because clients are connected. Details: clients."""
+    """``shutdown`` was rejected because clients are connected. Details: clients."""
 
     hint = "close them, or pass force=True"
 
 
 class IncompatibleVersion(RaftlogError):
-    """Client and broker, or two brokers, have no protocol version in common."""
+    """A client and a broker, or two brokers, have no protocol version in common."""
 
     hint = "install the same raftlog release on both sides"
 
@@ -235,81 +239,82 @@ class NeedsUpgrade(RaftlogError):
 
 
 class AuthenticationFailed(RaftlogError):
-    """The login has failed: the user's password or token is wrong or has expired, or the peer does not know
+    """Authentication failed: the user's password or token is wrong or has expired, or the peer does not know
     the cluster's secret.
 
-    Remedy: Check the user and the password or token. The broker's log says what was wrong, and ``raftlog
-    users passwd NAME`` sets another password.
+    Remedy: Check the user name and the password or token. The broker's log says what was wrong, and
+    ``raftlog users passwd NAME`` sets a new password.
     """
 
 
 class UntrustedCertificate(AuthenticationFailed):
-    """The certificate of a broker was refused: it has expired, is for another host, or was signed by an
-    authority that this client does not trust.
+    """A broker's certificate was rejected: it has expired, was issued for another host, or was signed by a
+    certificate authority that this client does not trust.
 
-    Remedy: Write the certificate of the cluster's authority to a file with ``raftlog ca``, and name it as
-    ``ca_file`` or RAFTLOG_CA_FILE. Renew a certificate that has expired, and connect to a host that it names.
+    Remedy: Write the cluster's CA certificate to a file with ``raftlog ca``, and pass the file as ``ca_file``
+    or RAFTLOG_CA_FILE. Renew an expired certificate, and connect by a host name that the certificate lists.
     """
 
 
 class TlsRequired(RaftlogError):
-    """The broker takes connections with TLS only.
+    """The broker accepts only TLS connections.
 
-    Remedy: Connect with ``ca_file`` or RAFTLOG_CA_FILE; Kafka clients with ``security.protocol=SSL`` or
+    Remedy: Connect with ``ca_file`` or RAFTLOG_CA_FILE. In Kafka clients, set ``security.protocol=SSL`` or
     ``SASL_SSL``.
     """
 
 
 class PermissionDenied(RaftlogError, PermissionError):
-    """The user may not do that. Details: principal, operation, resource, name."""
+    """The user is not permitted to perform this operation. Details: principal, operation, resource, name."""
 
     hint = "`raftlog acls` lists and changes who may do what"
 
 
 class UnknownUser(RaftlogError):
-    """There is no user of that name.
+    """There is no user with this name.
 
     Remedy: ``raftlog users list`` shows the users, and ``raftlog users add NAME`` adds one.
     """
 
 
 class UserExists(RaftlogError):
-    """A user of that name exists already."""
+    """A user with this name already exists."""
 
     hint = "log.set_password(name, password) gives it another password"
 
 
 class StaleIncarnation(RaftlogError):
-    """A newer process of the same broker has taken over, so this one has to stop. Details: broker_id,
-    incarnation, newest."""
+    """A newer process of the same broker has taken over, so this process must stop. Details: broker_id,
+    incarnation, newest.
+    """
 
     fatal = True
     hint = "nothing is to be done: its successor works"
 
 
 class ProtocolError(RaftlogError):
-    """The peer has violated the protocol, and the connection is closed.
+    """The peer violated the protocol, and the connection was closed.
 
-    Remedy: Check that the address is a broker's own port, and not that for Kafka clients or another
-    program's. Otherwise it is a bug: report the message.
+    Remedy: Check that the address is a broker's native port, and not its Kafka port or another program's
+    port. If the address is correct, this is a bug: please report the message.
     """
 
 
 class ConnectionLost(RaftlogError, ConnectionError):
-    """The connection has broken, or could not be opened.
+    """The connection broke, or could not be opened.
 
-    Remedy: Clients try again by themselves until their timeout. After that, ``raftlog status`` says which
-    brokers run. Check that their ports can be reached from here.
+    Remedy: Clients retry automatically until their timeout. If the error persists, ``raftlog status`` shows
+    which brokers are running. Check that their ports are reachable from this machine.
     """
 
     retriable = True
 
 
 class RequestTimeout(RaftlogError, TimeoutError):
-    """There was no response in time. The request may or may not have been executed.
+    """No response arrived in time. The request may or may not have been executed.
 
-    Remedy: ``raftlog status`` says what is wrong. Call again; where twice would do harm, first look whether
-    the call has taken effect.
+    Remedy: ``raftlog status`` shows what is wrong. Retry the call. If running it twice would do harm, first
+    check whether it has taken effect.
     """
 
     retriable = True
@@ -317,21 +322,20 @@ class RequestTimeout(RaftlogError, TimeoutError):
 
 
 class NotLeader(RaftlogError):
-    """This replica does not lead the partition; nothing was changed. Details: leader (broker id or None),
+    """This replica is not the partition's leader. Nothing was changed. Details: leader (broker id or None),
     term.
 
-    Remedy: Clients try again by themselves until their timeout. If it lasts, ``raftlog status`` says which
-    partitions have no leader, and why.
+    Remedy: Clients retry automatically until their timeout. If the error persists, ``raftlog status`` shows
+    which partitions have no leader, and why.
     """
 
     retriable = True
 
 
 class LeadershipLost(RaftlogError):
-    """The leader has stepped down before the write was committed. The write may or may not be committed
-    later.
+    """The leader stepped down before the write was committed. The write may or may not be committed later.
 
-    Remedy: Producers send again by themselves, without writing twice. Before you repeat another call, look
+    Remedy: Producers retry automatically, without writing duplicates. Before you repeat any other call, check
     whether it has taken effect.
     """
 
@@ -340,20 +344,21 @@ class LeadershipLost(RaftlogError):
 
 
 class UnknownReplica(RaftlogError):
-    """The broker does not host this partition, any more or yet.
+    """The broker does not host this partition yet, or no longer hosts it.
 
-    Remedy: Clients try again by themselves until their timeout. If it lasts, ``raftlog status`` says where
-    the replicas are.
+    Remedy: Clients retry automatically until their timeout. If the error persists, ``raftlog status`` shows
+    where the replicas are.
     """
 
     retriable = True
 
 
 class Busy(RaftlogError):
-    """The broker cannot accept the request now, for example because too many are in flight. Nothing was
-    changed.
+    """The broker cannot accept the request now, for example because too many requests are in flight. Nothing
+    was changed.
 
-    Remedy: Clients try again by themselves until their timeout. If it lasts, lower the load or add brokers.
+    Remedy: Clients retry automatically until their timeout. If the error persists, reduce the load or add
+    brokers.
     """
 
     retriable = True
@@ -370,49 +375,53 @@ class StaleController(RaftlogError):
 
 
 class StorageFull(RaftlogError, OSError):
-    """The broker's device is full. Writes are refused until there is room; reads continue.
+    """The broker's disk is full. Writes are rejected until there is room, but reads continue.
 
-    Remedy: Enlarge the disk, add nodes, delete topics, or lower their retention with ``raftlog topics
-    alter``. These commands work on a full disk, too.
+    Remedy: Enlarge the disk, add nodes, delete topics, or lower their retention with
+    ``raftlog topics alter``. These commands work even when the disk is full.
     """
 
     retriable = True
 
 
 class StorageFailed(RaftlogError, OSError):
-    """A read, write or sync has failed. After a failed sync, a file is not used again without a full check.
+    """A read, write or sync failed. After a failed sync, the file is fully checked before it is used again.
 
-    Remedy: Look for the reason in the broker's and the kernel's log, and repair or replace the disk. Other
-    replicas take over meanwhile.
+    Remedy: Look for the cause in the broker's log and the kernel's log, and repair or replace the disk. Other
+    replicas take over in the meantime.
     """
 
 
 class ArchiveUnavailable(RaftlogError, ConnectionError):
-    """The archive's store does not answer, or not now. The message names the object.
+    """The archive's object store is not responding, or is temporarily unavailable. The message names the
+    object.
 
-    Remedy: Try again later. ``raftlog archive check URL`` tries the store from this node.
+    Remedy: Try again later. ``raftlog archive check URL`` tests access to the store from this node.
     """
 
     retriable = True
 
 
 class ArchiveRefused(RaftlogError, PermissionError):
-    """The archive's store refuses, and will again: a right is missing, or the bucket. The message names the
-    object."""
+    """The archive's object store rejected the request permanently, because a permission is missing or the
+    bucket does not exist. The message names the object.
+    """
 
     hint = "`raftlog archive check URL` says what is missing"
 
 
 class ArchiveInUse(ArchiveRefused):
-    """Another cluster has gone on from what is in the archive. Nothing was started or changed.
+    """Another cluster has been restored from this archive and owns it. Nothing was started or changed.
 
-    Remedy: Use the cluster that has the archive, or name another archive. If that cluster is gone for good,
-    ``take_over=True`` (``--take-over``) goes on from what it has saved.
+    Remedy: Use the cluster that owns the archive, or choose another archive. If that cluster is permanently
+    gone, ``take_over=True`` (``--take-over``) restores from what it has saved.
     """
 
 
 class ArchiveTaken(ArchiveInUse):
-    """Another cluster has gone on from the archive, and this one may not write any more. It can be read."""
+    """Another cluster has taken over this cluster's archive. This cluster can still be read, but no longer
+    accepts writes.
+    """
 
     hint = "take_over=True (--take-over) goes on with these disks all the same"
 
@@ -420,14 +429,15 @@ class ArchiveTaken(ArchiveInUse):
 class DataDirError(RaftlogError):
     """The data directory cannot be used. The message names the file, and says what to do.
 
-    Remedy: Do what the message says. ``raftlog verify DIRECTORY`` checks a directory without changing it.
+    Remedy: Follow the advice in the message. ``raftlog verify DIRECTORY`` checks a directory without changing
+    it.
     """
 
     fatal = True
 
 
 class DataDirLocked(DataDirError):
-    """Another running broker uses the directory.
+    """Another running broker is using the directory.
 
     Remedy: Stop the process that the message names, or choose another directory.
     """
@@ -436,14 +446,14 @@ class DataDirLocked(DataDirError):
 class ForeignDataDir(DataDirError):
     """The directory belongs to another cluster or broker.
 
-    Remedy: Name this cluster's own directory with ``data_dir``, or move away the one that does not belong to
-    it.
+    Remedy: Pass this cluster's own directory as ``data_dir``, or move the foreign directory away.
     """
 
 
 class DataNotFound(DataDirError):
-    """A cluster's data is not where it was, or an archive has none to read. Nothing was started. Details:
-    path."""
+    """A cluster's data is no longer in its previous location, or an archive has no data to read. Nothing was
+    started. Details: path.
+    """
 
     hint = "name the present directory with data_dir=…, or start an empty cluster with new=True"
 
@@ -455,20 +465,20 @@ class DataNotNew(DataDirError):
 
 
 class DamagedData(DataDirError):
-    """Bytes that are known to be synced are damaged. They are no torn tail of the last write, so they are
-    never truncated.
+    """Data that is known to have been synced is damaged. The damage cannot be a torn final write, so the data
+    is never truncated.
 
-    Remedy: Brokers repair such data from other replicas, and ``raftlog status`` shows it. Check the disk with
-    ``raftlog verify`` while the broker is stopped. Without an intact copy, go on from a backup or the
+    Remedy: Brokers repair such data from other replicas, and ``raftlog status`` shows the repair. Stop the
+    broker and check its disk with ``raftlog verify``. If no intact copy exists, restore from a backup or the
     archive.
     """
 
 
 class RecoveryRefused(DataDirError):
-    """``raftlog recover`` is not necessary, or not safe with these directories.
+    """``raftlog recover`` is not necessary, or is not safe with these directories.
 
-    Remedy: Nothing was changed. Do what the message says; if a majority of the brokers has its data,
-    ``raftlog start`` is enough.
+    Remedy: Nothing was changed. Follow the advice in the message. If a majority of the brokers still have
+    their data, ``raftlog start`` is enough.
     """
 
     hint = "nothing was changed"
@@ -478,42 +488,44 @@ class RecoveryRefused(DataDirError):
 
 
 class DeliveryTimeout(RaftlogError, TimeoutError):
-    """A record was not acknowledged within ``delivery_timeout_ms``. If ``indeterminate``, it may have been
-    written."""
+    """A record was not acknowledged within ``delivery_timeout_ms``. If ``indeterminate`` is True, the record
+    may have been written.
+    """
 
     abortable = True
     hint = "in a transaction: abort it and do its work again; without one, sending again may write it twice"
 
 
 class DeliveryFailed(RaftlogError):
-    """Records were not delivered, and the program has not asked for their results. Details: failures, a text
-    for each.
+    """Some records were not delivered, and the program never checked their results. Details: failures (one
+    string for each failure).
 
-    Remedy: ``failures`` says why each has failed. To learn of it earlier, call ``result()`` on what ``send``
-    returns.
+    Remedy: ``failures`` says why each delivery failed. To find out earlier, call ``result()`` on the object
+    that ``send`` returns.
     """
 
 
 class BufferFull(RaftlogError, TimeoutError):
     """The producer's buffer had no room within ``max_block_ms``, and the record was not buffered.
 
-    Remedy: Send the record again, and more slowly, or raise ``buffer_bytes`` or ``max_block_ms``. If nothing
-    is acknowledged at all, ``raftlog status`` says why.
+    Remedy: Resend the record and slow down, or raise ``buffer_bytes`` or ``max_block_ms``. If no records are
+    being acknowledged at all, ``raftlog status`` shows why.
     """
 
     retriable = True
 
 
 class OutOfOrderSequence(RaftlogError):
-    """A batch does not follow the producer's last one in this partition, because one in between is missing.
-    Nothing was appended."""
+    """A batch's sequence number does not follow the producer's previous batch in this partition, because a
+    batch in between is missing. Nothing was appended.
+    """
 
     abortable = True
     hint = "in a transaction: abort it and do its work again; without one, send the record again"
 
 
 class DuplicateSequence(RaftlogError):
-    """The batch was written before, so long ago that the partition no longer remembers its offset."""
+    """The batch has already been written, but it is too old for the partition to remember its offset."""
 
     abortable = True
     hint = "nothing has to be done: the batch is in the log"
@@ -527,7 +539,9 @@ class ProducerFenced(RaftlogError):
 
 
 class UnknownProducer(RaftlogError):
-    """The partition has forgotten this producer, which has not written to it for ``producer_expiry_ms``."""
+    """The partition has forgotten this producer, because the producer has not written to it for
+    ``producer_expiry_ms``.
+    """
 
     abortable = True
     hint = "in a transaction: abort it and do its work again; without one, sending again may write it twice"
@@ -537,25 +551,26 @@ class UnknownProducer(RaftlogError):
 
 
 class OffsetOutOfRange(RaftlogError):
-    """The offset is below the partition's start or above its end. Details: start, end.
+    """The offset is before the partition's start or after its end. Details: start, end.
 
-    Remedy: Seek to an offset from ``start`` to ``end``, or let ``auto_offset_reset`` choose one. If retention
-    has removed records that were not read yet, keep them for longer.
+    Remedy: Seek to an offset between ``start`` and ``end``, or let ``auto_offset_reset`` choose one. If
+    retention removed records before they were read, increase the retention.
     """
 
 
 class LogTruncated(RaftlogError):
-    """The log no longer has the records that the consumer has read last, because a topic with
-    ``flush="interval"`` lost them in a power cut. Details: offset, up to which the log agrees with what was
-    read."""
+    """The records that the consumer read last are no longer in the log, because a topic with
+    ``flush="interval"`` lost them in a power failure. Details: offset (the log matches what the consumer read
+    up to this offset).
+    """
 
     hint = "continue with consumer.seek(topic_partition, error.offset)"
 
 
 class ConcurrentUse(RaftlogError, RuntimeError):
-    """Two threads or tasks have used a consumer at the same time.
+    """Two threads or tasks used a consumer at the same time.
 
-    Remedy: Give each thread or task a consumer of its own.
+    Remedy: Give each thread or task its own consumer.
     """
 
 
@@ -563,25 +578,28 @@ class ConcurrentUse(RaftlogError, RuntimeError):
 
 
 class ConcurrentTransactions(RaftlogError):
-    """The last transaction of the same transactional id has not ended completely. Nothing was changed.
+    """The previous transaction with the same transactional id has not completed yet. Nothing was changed.
 
-    Remedy: Clients try again by themselves until their timeout. If it lasts, ``raftlog transactions list``
-    shows the transaction.
+    Remedy: Clients retry automatically until their timeout. If the error persists,
+    ``raftlog transactions list`` shows the transaction.
     """
 
     retriable = True
 
 
 class InvalidTransaction(RaftlogError):
-    """The transaction's state does not allow this call: it has not begun, or it has ended, perhaps in the
-    other way than requested. Nothing was changed."""
+    """The transaction's state does not allow this call. Either it has not begun, or it has already ended,
+    possibly with the opposite outcome to the one requested. Nothing was changed.
+    """
 
     abortable = True
     hint = "abort it and begin the next one"
 
 
 class TransactionAborted(RaftlogError):
-    """The transaction was aborted, or can only be aborted. Readers of committed records never see it."""
+    """The transaction was aborted, or can only be aborted. Consumers with "read_committed" isolation never
+    see its records.
+    """
 
     abortable = True
     hint = "abort it here too, and do its work again in the next one"
@@ -594,7 +612,9 @@ class TransactionTimedOut(TransactionAborted, TimeoutError):
 
 
 class CommitInDoubt(RaftlogError, TimeoutError):
-    """The coordinator has not answered the commit. The transaction is committed, or will be aborted."""
+    """The coordinator did not respond to the commit. The transaction either has been committed or will be
+    aborted.
+    """
 
     retriable = True
     indeterminate = True
@@ -609,7 +629,7 @@ class UnknownTransactionalId(RaftlogError):
 
 
 class StaleCoordinator(RaftlogError):
-    """A newer coordinator of the transaction has taken over. Details: epoch, which is its term."""
+    """A newer transaction coordinator has taken over. Details: epoch (the newer coordinator's Raft term)."""
 
     fatal = True
     hint = "nothing is to be done: its successor works"
@@ -619,8 +639,9 @@ class StaleCoordinator(RaftlogError):
 
 
 class StaleMember(RaftlogError):
-    """The member is not in the group, has another epoch there, or has lost the partition to another member.
-    Nothing was changed. Details: member_epoch (its present epoch; -1: it is not in the group)."""
+    """The member is not in the group, has a stale epoch, or has lost the partition to another member. Nothing
+    was changed. Details: member_epoch (the member's current epoch, or -1 if it is not in the group).
+    """
 
     abortable = True
     hint = (
@@ -629,32 +650,34 @@ class StaleMember(RaftlogError):
 
 
 class UnknownGroup(RaftlogError):
-    """There is no consumer group of that name.
+    """There is no consumer group with this name.
 
-    Remedy: ``raftlog groups list`` shows the groups. One exists from when a consumer joins it or commits.
+    Remedy: ``raftlog groups list`` shows the groups. A group is created when a consumer joins it or commits
+    offsets for it.
     """
 
 
 class GroupNotEmpty(RaftlogError):
-    """The call needs a group without members, and this one has some. Details: members."""
+    """The call requires a group without members, but this group has members. Details: members."""
 
     hint = "close its consumers first"
 
 
 class UnstableOffsets(RaftlogError):
-    """An open transaction contains offsets of these partitions. The group's position is known when it has
-    ended.
+    """An open transaction has pending offsets for these partitions. The group's committed offsets are unknown
+    until the transaction ends.
 
     Remedy: Wait until the transaction ends or times out. ``raftlog transactions list`` shows it, and
-    ``raftlog transactions abort`` ends it at once.
+    ``raftlog transactions abort`` ends it immediately.
     """
 
     retriable = True
 
 
 class StaleOffsets(RaftlogError):
-    """The group's offsets have changed since these records were read: another process has committed them, or
-    somebody has reset the group. Nothing was written."""
+    """The group's committed offsets have changed since these records were read, because another process
+    committed or the group was reset. Nothing was written.
+    """
 
     abortable = True
     hint = "read again from the group's present offsets, and do the work again"
@@ -664,37 +687,38 @@ class StaleOffsets(RaftlogError):
 
 
 class UnknownQueue(RaftlogError):
-    """The topic has no queue of that group. Details: group."""
+    """The topic has no queue for this group. Details: group."""
 
     hint = "log.queue(topic, group=…) creates it when it is first used"
 
 
 class UnknownTask(RaftlogError, LookupError):
-    """There is no task of that id, or its record was removed.
+    """There is no task with this id, or its record has been removed.
 
-    Remedy: Pass an id that ``put`` has returned for this queue. If the record was removed, put the task
+    Remedy: Pass an id that ``put`` returned for this queue. If the record has been removed, put the task
     again.
     """
 
 
 class TaskLost(RaftlogError):
-    """The task is not this worker's any more: somebody else has it, has finished it, or has cancelled it.
-    Details: offsets, if there are several."""
+    """This worker no longer owns the task, because the task was delivered to another worker, finished or
+    cancelled. Details: offsets (if several tasks are affected).
+    """
 
     abortable = True
     hint = "drop what was done for it; whoever has it now does it"
 
 
 class TaskFailed(RaftlogError):
-    """The task has failed for good, and is in the topic of dead letters. Details: reason."""
+    """The task has failed permanently, and is in the dead-letter topic. Details: reason."""
 
     hint = "`raftlog dead-letters` lists dead letters, and gives them out again"
 
 
 class TaskCancelled(RaftlogError):
-    """Somebody has cancelled the task before it was finished.
+    """The task was cancelled before it finished.
 
-    Remedy: If the task is still wanted, put it again, or run ``raftlog tasks retry``.
+    Remedy: If the task is still needed, put it again, or run ``raftlog tasks retry``.
     """
 
 
@@ -709,7 +733,7 @@ class Closed(RaftlogError, RuntimeError):
 
 
 class UseAfterFork(RaftlogError, RuntimeError):
-    """The producer, consumer or Log belongs to the parent process."""
+    """The producer, consumer or Log was created in the parent process, and cannot be used after a fork."""
 
     fatal = True
     hint = "make a new one in the child process"
@@ -718,13 +742,13 @@ class UseAfterFork(RaftlogError, RuntimeError):
 class NotPicklable(RaftlogError, TypeError):
     """A producer or consumer was pickled, but it cannot be passed to another process.
 
-    Remedy: Pass the Log, which can be passed, and create the producer or consumer there.
+    Remedy: Pass the Log instead, and create the producer or consumer in the other process.
     """
 
 
 class TiedToProcess(RaftlogError):
-    """A producer or consumer was passed to a task or actor of Ray. This is no TypeError, as NotPicklable is,
-    because Ray would hide that behind a long report of its own.
+    """A producer or consumer was passed to a Ray task or actor. Unlike NotPicklable, this error is not a
+    TypeError, because Ray would hide a TypeError behind a long report of its own.
 
     Remedy: Pass the Log, and create the producer or consumer in the task or actor.
     """

@@ -1,4 +1,4 @@
-"""Names the extra that is missing, in the place of the first of its packages."""
+"""Turns the ImportError for a missing optional package into an error that names the extra to install."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from raftlog.errors import ConfigError
 
 @contextmanager
 def importing(function: str, extras: str) -> Iterator[None]:
-    """Wrap the imports of a public function that needs these extras, such as "data,tables".
+    """Wrap the imports of a public function that requires the given extras, such as "data,tables".
 
     Raises:
-        ConfigError: a package is missing. The message names all extras, so that one command installs them.
+        ConfigError: a package is missing. The message names all the extras, so that one command installs
+            them.
     """
     try:
         yield

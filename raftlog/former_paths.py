@@ -1,7 +1,7 @@
-"""Paths that modules had in earlier releases. Programs may import them, and pickles name them.
+"""Keeps the module paths of earlier releases working, because programs import them and pickles refer to them.
 
-Processes that send each other objects may run different releases. So the classes of such objects are pickled
-under their first path, which all releases know (:func:`keeps_path`).
+Processes that exchange objects may run different releases. The classes of such objects are therefore pickled
+under their original module path, which all releases know (:func:`keeps_path`).
 """
 
 from __future__ import annotations
@@ -23,20 +23,24 @@ MOVED: Final = {
     "raftlog.client.process": "raftlog.client.processing.work",
     "raftlog.client.transaction_admin": "raftlog.client.admin.transactions",
 }
-"""First path of a module -> its path."""
+"""Maps the original path of each moved module to its current path."""
 
 T = TypeVar("T")
 
 
 def keeps_path(cls: type[T]) -> type[T]:
-    """Have a class pickled under the first path of its module, which ends with :func:`add_first_path`."""
+    """Make a class pickle under the original path of its module.
+
+    The module must call :func:`add_first_path` as its last statement.
+    """
     cls.__module__ = _first_path(cls.__module__)
     return cls
 
 
 def add_first_path(path: str) -> None:
-    """Enter a module that is complete under its first path, too. Cloudpickle looks for classes among the
-    loaded modules."""
+    """Register a fully imported module under its original path too, because cloudpickle looks up classes in
+    ``sys.modules``.
+    """
     first = _first_path(path)
     sys.modules[first] = sys.modules[path]
     parent, _, name = first.rpartition(".")
@@ -48,7 +52,7 @@ def _first_path(path: str) -> str:
 
 
 class _FormerPaths(MetaPathFinder, Loader):
-    """Finds modules under their first path."""
+    """An import hook that resolves the original path of a moved module."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -57,9 +61,10 @@ class _FormerPaths(MetaPathFinder, Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         name = module.__name__
-        sys.modules[name] = importlib.import_module(MOVED[name])  # importlib returns what stands there
+        # importlib returns whatever sys.modules holds after exec_module.
+        sys.modules[name] = importlib.import_module(MOVED[name])
 
 
 def find_moved_modules() -> None:
-    """Have modules found under their first path from now on."""
+    """Install the import hook that makes moved modules importable under their original paths."""
     sys.meta_path.append(_FormerPaths())

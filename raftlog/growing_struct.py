@@ -1,4 +1,4 @@
-"""Structs that processes of different releases send each other as pickles, although releases add fields."""
+"""Structs that can be pickled between processes of different releases, even though releases add fields."""
 
 from __future__ import annotations
 
@@ -13,38 +13,47 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 
 class GrowingStruct(msgspec.Struct, frozen=True):
-    """A struct of which each release unpickles the fields that it knows.
+    """A struct that any release can unpickle, keeping only the fields that it knows.
 
-    msgspec pickles by position, and refuses more values than there are fields. So only the first fields go
-    that way. Later ones go by name, each in a pickle of its own, for their classes may be new as well.
+    msgspec pickles fields by position, and rejects more values than the class has fields. Only the original
+    fields are therefore pickled by position. Fields added later are pickled by name, each in a separate
+    pickle, because their classes may also be unknown to an older release.
     """
 
     _first_fields: ClassVar[int | None] = None
-    """How many fields the first release with this class had. None: all."""
+    """The number of fields that this class had when it was first released, or None if none were added
+    since.
+    """
 
     def __reduce__(self) -> tuple[Any, ...]:
         cls, values, first = type(self), msgspec.structs.astuple(self), self._first_fields
         if first is None:
             return cls, values
         later = dict(zip(self.__struct_fields__[first:], map(pickle.dumps, values[first:]), strict=True))
-        # 0.1.0 lacks the method. It calls `cast` instead, which returns its second argument.
+        # Release 0.1.0 has no `_add_fields`. There, getattr falls back to `cast`, which ignores the later
+        # fields and returns its second argument.
         add = _Call(getattr, cls, "_add_fields", cast)
         return operator.call, (add, later, _Call(cls, *values[:first]))
 
     @classmethod
     def _add_fields(cls, later: dict[str, bytes], struct: Self) -> Self:
-        """Pickles of all releases name this method."""
+        """Return ``struct`` with those of the later fields that this release knows.
+
+        Do not rename this method: the pickles of all releases refer to it by name.
+        """
         known = {name: pickle.loads(later[name]) for name in cls.__struct_fields__ if name in later}
         return msgspec.structs.replace(struct, **known)
 
 
 def all_or_nothing(struct: S) -> S:
-    """What to pickle instead of a struct, so that a release fails to unpickle it if it lacks a field."""
+    """Return a stand-in to pickle instead of ``struct``, so that unpickling fails in a release that lacks one
+    of its fields.
+    """
     return cast(S, _Call(type(struct), *msgspec.structs.astuple(struct)))
 
 
 class _Call:
-    """Is unpickled as the result of a call."""
+    """A placeholder that unpickles to the result of ``function(*arguments)``."""
 
     def __init__(self, function: Callable[..., object], *arguments: object) -> None:
         self._call = function, arguments

@@ -1,12 +1,12 @@
 """Kafka's settings that raftlog does not have.
 
-Most of them are refused, with the explanation that is given here. To suggest the most similar existing name
-would be bad advice: for ``delete.retention.ms`` that is ``retention.ms``, which removes data. Names are
-written with dots; some come from Kafka's Python clients.
+Most of them are rejected with an explanation from this module. Suggesting the most similar existing name
+would be bad advice: for ``delete.retention.ms`` it would be ``retention.ms``, which removes data. Names are
+written with dots, and some come from Kafka's Python clients.
 
-Those of topics (``STORED``) are stored and shown, because programs and tools set them and look for them. That
-would mislead where a value promises something about the records that raftlog does not do: how long they stay,
-which ones are refused, on how many brokers they are. Such a value is refused.
+Topic settings (``STORED``) are stored and shown, because programs and tools set them and expect to read them
+back. A value is still rejected if it promises something that raftlog does not do, such as how long records
+are kept, which records are rejected, or how many brokers store them.
 """
 
 from __future__ import annotations
@@ -79,23 +79,23 @@ TOPIC: Final = {
 }
 
 Kind: TypeAlias = Literal["boolean", "int", "long", "double", "string", "list"]
-"""Type of a setting's value, as Kafka's tools name it."""
+"""The type of a setting's value, as Kafka's tools name it."""
 NEVER: Final = str(2**63 - 1)
-"""How Kafka writes "never" and "unlimited"."""
+"""The value that means "never" or "unlimited" in Kafka's settings."""
 _CODECS: Final = ("uncompressed", "gzip", "snappy", "lz4", "zstd", "producer")
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """A setting of Kafka's topics that raftlog stores and shows.
+    """A Kafka topic setting that raftlog only stores and shows.
 
     Args:
-        kind: type of its value.
-        default: what holds if it is not set.
-        values: the only values that are accepted; empty: all of this kind.
-        low, high: the least and the greatest number.
-        why: what the error says about another value.
-        effect: what it does.
+        kind: the type of the value.
+        default: the value that applies if the setting is not set.
+        values: the accepted values. If this is empty, any value of the right type is accepted.
+        low, high: the minimum and maximum of a numeric value.
+        why: the explanation in the error for a value that is not accepted.
+        effect: a description of what the setting does in raftlog.
     """
 
     kind: Kind
@@ -108,14 +108,14 @@ class Stored:
 
     @property
     def meaning(self) -> str:
-        """What the setting does, in part of a sentence."""
+        """A short phrase that describes what the setting does in raftlog."""
         return self.why or self.effect or "without effect"
 
     def parse(self, value: Any) -> str:
-        """The value as it is stored, which is how Kafka writes it.
+        """Validate a value and return it in Kafka's notation, which is how it is stored.
 
         Raises:
-            ValueError: it is not accepted; the message says why.
+            ValueError: the value is not accepted. The message says why.
         """
         text = str(value).lower() if isinstance(value, bool) else str(value).strip()
         if self.kind == "boolean":
@@ -168,7 +168,7 @@ STORED: Final[dict[str, Stored]] = {
     "segment.index.bytes": Stored("int", "10485760", low=4, high=2**31 - 1),
     "segment.jitter.ms": Stored("long", "0"),
 }
-"""Kafka's other settings of topics."""
+"""The Kafka topic settings that have no raftlog equivalent, and are only stored and shown."""
 
 COMPACTION: Final = {
     "cleanup_policy": ("LIST", 0, 0),
@@ -177,14 +177,14 @@ COMPACTION: Final = {
     "min_cleanable_dirty_ratio": ("DOUBLE", 0, 1),
     "min_compaction_lag_ms": ("LONG", 0, 2**63 - 1),
 }
-"""Settings of compaction: Kafka's type of each, and the least and the greatest number."""
+"""Maps each compaction setting to its Kafka type, its minimum and its maximum."""
 
 
 def compaction_value(name: str, value: Any) -> str | float | None:
-    """The value of a setting of compaction, which may be written as Kafka does.
+    """Parse and validate the value of a compaction setting, which may be in Kafka's notation.
 
     Raises:
-        ConfigError: it is invalid. Limits and texts are those of Kafka's ``LogConfig``.
+        ConfigError: the value is invalid. The limits and messages are those of Kafka's ``LogConfig``.
     """
     kind, low, high = COMPACTION[name]
     reason = ""
@@ -230,6 +230,8 @@ BROKER: Final = {
 
 
 def is_compacted(config: Mapping[str, Any]) -> bool:
-    """Whether a topic is compacted whose explicit settings are these. They are not checked, so they may be
-    those of a newer release."""
+    """Return whether a topic with these explicit settings is compacted.
+
+    The settings are not validated, so they may come from a newer release.
+    """
     return "compact" in str(config.get("cleanup_policy") or config.get("cleanup.policy"))

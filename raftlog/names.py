@@ -1,4 +1,4 @@
-"""Names of topics and addresses of brokers, as users write them. Importing this takes no time."""
+"""Validates topic names and parses broker addresses. This module is cheap to import."""
 
 from __future__ import annotations
 
@@ -10,18 +10,20 @@ from raftlog.errors import ConfigError, InvalidTopic
 from raftlog.telemetry.visible import shown_address
 
 ADDRESS: Final = re.compile(r"(?P<host>\[[0-9a-fA-F:]+\]|[^\s:/{}\[\]]+)(:(?P<port>\d{1,5}))?")
-"""A host, with or without a port."""
+"""Matches a host with an optional port."""
 ID_LENGTH_MAX: Final = 1_000
-"""Of groups, their members, and transactional ids: characters of any kind."""
+"""The maximum length of a group id, member id or transactional id. Any characters are allowed."""
 _TOPIC_NAME: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _NAME_CHARS_MAX: Final = 249
 _DIGEST_CHARS: Final = 12
 _SIMILAR_MIN: Final = 0.75
-"""One wrong letter of four."""
+"""The minimum similarity for a "did you mean" suggestion, which allows one wrong letter in four."""
 
 
 def names_of(topics: Iterable[Any]) -> tuple[Any, ...]:
-    """The names in ``("a", ["b", "c"])``: several may also be passed as one list, as to Kafka's clients."""
+    """Flatten topic arguments such as ``("a", ["b", "c"])``. As in Kafka's clients, several topics may be
+    passed as one list.
+    """
     found: list[Any] = []
     for each in topics:
         found.extend(each if isinstance(each, (list, tuple, set, frozenset)) else [each])
@@ -29,10 +31,11 @@ def names_of(topics: Iterable[Any]) -> tuple[Any, ...]:
 
 
 def validate_topic_name(name: object) -> str:
-    """Return ``name`` if it is a valid topic name: 1 to 249 of ``[a-zA-Z0-9._-]``, and neither "." nor "..".
+    """Return ``name`` if it is a valid topic name: 1 to 249 characters from ``[a-zA-Z0-9._-]``, and neither
+    "." nor "..".
 
     Raises:
-        InvalidTopic: it is not valid.
+        InvalidTopic: the name is not valid.
     """
     if not isinstance(name, str) or not _TOPIC_NAME.fullmatch(name) or name in (".", ".."):
         raise InvalidTopic(
@@ -42,7 +45,9 @@ def validate_topic_name(name: object) -> str:
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
-    """The end of a message about a name that does not exist: ": did you mean 'orders'?", or nothing."""
+    """Return a suffix such as ": did you mean 'orders'?" for an error about an unknown name, or "" if no
+    known name is similar.
+    """
     import difflib
 
     by_folded = {each.casefold()[:_NAME_CHARS_MAX]: each for each in sorted(known) if each != name}
@@ -51,7 +56,11 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
 
 
 def name_with_ending(source: str, ending: str) -> str:
-    """The name of a topic that belongs to another one. A long name is cut, and stays unique."""
+    """Return the name of a companion topic, such as a dead-letter topic, by appending ``ending`` to
+    ``source``.
+
+    If the result would be too long, ``source`` is truncated and a hash is added to keep the name unique.
+    """
     if len(source) + len(ending) <= _NAME_CHARS_MAX:
         return source + ending
     import hashlib
@@ -61,10 +70,10 @@ def name_with_ending(source: str, ending: str) -> str:
 
 
 def parse_servers(servers: str | Iterable[str]) -> tuple[tuple[str, int], ...]:
-    """The addresses in "host:port,host:port", or in a list of such texts.
+    """Parse "host:port,host:port", or a list of "host:port" strings, into (host, port) pairs.
 
     Raises:
-        ConfigError: one is no address.
+        ConfigError: an address is invalid, or the list is empty.
     """
     texts = servers.split(",") if isinstance(servers, str) else list(servers)
     found = []

@@ -1,4 +1,4 @@
-"""System calls that only Linux has, and what takes their place on macOS. They raise OSError."""
+"""Wrappers for Linux-only system calls, with fallbacks for macOS. They raise OSError on failure."""
 
 from __future__ import annotations
 
@@ -9,25 +9,29 @@ import os
 from typing import Final
 
 _NO_FULL_SYNC: Final = (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL)
-"""How file systems say that they lack F_FULLFSYNC: SMB, ZFS and WebDAV each in its own way."""
+"""The errno values by which file systems report that they lack F_FULLFSYNC. SMB, ZFS and WebDAV each use a
+different one.
+"""
 
 
 def sync(fd: int) -> None:
-    """Have a file or folder on the device. The fsync of macOS leaves it in the drive's cache."""
+    """Flush a file or directory to stable storage. On macOS this uses F_FULLFSYNC, because fsync leaves the
+    data in the drive's cache.
+    """
     full_sync: int | None = getattr(fcntl, "F_FULLFSYNC", None)
     if full_sync is not None:
         try:
             fcntl.fcntl(fd, full_sync)
         except OSError as error:
             if error.errno not in _NO_FULL_SYNC:
-                raise  # the write has failed, and a second sync could hide that
+                raise  # The write failed, and falling back to a second sync could hide the failure.
         else:
             return
     os.fsync(fd)
 
 
 def sync_data(fd: int) -> None:
-    """As :func:`sync`, but the file's times may be left out."""
+    """Flush a file's data like :func:`sync`, but skip its timestamps where the system allows it."""
     if hasattr(os, "fdatasync"):
         os.fdatasync(fd)
     else:
@@ -35,8 +39,11 @@ def sync_data(fd: int) -> None:
 
 
 def allocate(fd: int, size: int) -> None:
-    """Lengthen a file to ``size`` bytes, with zeros. Linux sets the space aside. Elsewhere it only has to be
-    free now: a file system that copies on write, as APFS does, needs new blocks for each write anyway."""
+    """Extend a file with zeros to ``size`` bytes.
+
+    On Linux the space is reserved. Elsewhere this only checks that the space is free now, because a
+    copy-on-write file system such as APFS needs new blocks for every write anyway.
+    """
     if hasattr(os, "posix_fallocate"):
         os.posix_fallocate(fd, 0, size)
         return
@@ -47,18 +54,20 @@ def allocate(fd: int, size: int) -> None:
 
 
 def drop_pages(fd: int, position: int = 0, size: int = 0) -> None:
-    """Advise the system that it need not cache these bytes; size 0: all from there. Raises nothing."""
+    """Advise the kernel to drop a byte range from the page cache. A size of 0 extends to the end of the file.
+    Errors are ignored.
+    """
     if hasattr(os, "posix_fadvise"):
         with contextlib.suppress(OSError):
             os.posix_fadvise(fd, position, size, os.POSIX_FADV_DONTNEED)
 
 
 def is_open_once(fd: int) -> bool:
-    """Whether this is known to be the only descriptor of its file."""
+    """Return True if ``fd`` is known to be the only open descriptor of its file."""
     if not hasattr(fcntl, "F_SETLEASE"):
         return False
     try:
-        # A write lease is only given on a file that is open once (fcntl(2), "Leases").
+        # The kernel grants a write lease only if the file has no other open descriptor (fcntl(2), "Leases").
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
     except OSError:

@@ -1,4 +1,4 @@
-"""The processes by which this machine takes part in Ray clusters, found without importing Ray."""
+"""Finds the raylets (Ray's per-node processes) that run on this machine, without importing Ray."""
 
 from __future__ import annotations
 
@@ -13,32 +13,35 @@ PROCESSES: Final = Path("/proc")
 
 
 class Raylet(NamedTuple):
-    """One of them."""
+    """A raylet process that runs on this machine."""
 
     pid: int
     head: str
-    """host:port of its Ray cluster."""
+    """The host:port of the head node (GCS) of the raylet's Ray cluster."""
     socket: str
-    """The path by which programs of this machine attach to it."""
+    """The path of the Unix socket through which local programs attach to the raylet."""
 
     @property
     def has_lost_socket(self) -> bool:
-        """Whether that was deleted, as the process itself sees it: it may be in a container."""
+        """Whether the raylet's socket was deleted. The check uses the raylet's own root directory, because it
+        may run in a container.
+        """
         root = PROCESSES / str(self.pid) / "root"
         try:
             (root / self.socket.lstrip("/")).stat()
         except FileNotFoundError:
-            return self.socket.startswith("/") and root.exists()  # otherwise it has just ended
-        except OSError:  # it is another user's
+            # If its root is gone too, the process has just exited.
+            return self.socket.startswith("/") and root.exists()
+        except OSError:  # The process belongs to another user.
             return False
         return False
 
 
 def raylets() -> list[Raylet]:
-    """Those that run now."""
+    """Return the raylets that are currently running on this machine."""
     found = []
     for process in PROCESSES.glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it has just ended
+        with contextlib.suppress(OSError):  # The process has just exited.
             if (process / "comm").read_bytes() != b"raylet\n":
                 continue
             words = (process / "cmdline").read_text(errors="replace").split("\0")
@@ -50,16 +53,18 @@ def raylets() -> list[Raylet]:
 
 
 def check_sockets() -> None:
-    """Call this before a process attaches to Ray, which would abort it if the raylet's socket is gone.
+    """Check that a raylet's socket still exists. Call this before attaching to Ray, which aborts the process
+    if the socket is gone.
 
     Raises:
-        NotRunning: the socket of each raylet to which it could attach was deleted. This is no NoRay, because
-            that Ray and its brokers still run, and no other one should be started beside it.
+        NotRunning: the sockets of all raylets that the process could attach to were deleted. The error is not
+            NoRay, because Ray and its brokers are still running, and a second Ray should not be started
+            beside them.
     """
     named = os.environ.get("RAY_ADDRESS") or "auto"
     if "://" in named:  # Ray Client needs no raylet
         return
-    port = named.rpartition(":")[2]  # a host has many names
+    port = named.rpartition(":")[2]  # Compare only ports, because a host can have many names.
     found = [each for each in raylets() if named == "auto" or each.head.rpartition(":")[2] == port]
     if found and all(each.has_lost_socket for each in found):
         raise NotRunning(

@@ -1,14 +1,14 @@
-"""Serializers, which turn objects into the bytes of a record's key or value, and back.
+"""Serializers, which convert objects to the bytes of a record's key or value, and back.
 
-A producer has the settings ``key_serializer`` and ``value_serializer``, a consumer has
-``value_deserializer``. They accept any function from object to bytes, or from bytes to object. The objects in
-this module have both, and producers and consumers take the one that they need::
+A producer has the settings ``key_serializer`` and ``value_serializer``, and a consumer has
+``value_deserializer``. These accept any function from object to bytes, or from bytes to object. The serdes in
+this module provide both directions, and producers and consumers use the one that they need::
 
     log.producer(value_serializer=raftlog.serde.json)
     log.consumer("orders", value_deserializer=raftlog.serde.pydantic(Order))
 
-A value of None is a null in the log, and is never passed to a serializer. This module has no pickle, because
-reading a log to which others can write must not run their code.
+A value of None is stored as null, and is never passed to a serializer. There is deliberately no pickle serde,
+because reading a log that others can write to must not run their code.
 """
 
 from __future__ import annotations
@@ -35,29 +35,30 @@ ModelT = TypeVar("ModelT", bound="BaseModel")
 
 @dataclass(frozen=True, slots=True)
 class Serde(Generic[T]):
-    """A serializer and its deserializer. Producers and consumers wrap their exceptions, and add topic and
-    offset."""
+    """A serializer paired with its deserializer. Producers and consumers wrap any exception that they raise,
+    and add the topic and offset.
+    """
 
     serialize: Callable[[T], bytes]
     deserialize: Callable[[bytes], T]
 
 
 def serializer_of(given: Any) -> Serializer | None:
-    """Return the serializer that a setting names: a callable, an object with ``serialize``, or None for raw
-    bytes.
+    """Return the serializer function for a setting, which may be a callable, an object with ``serialize``, or
+    None for raw bytes.
 
     Raises:
-        ConfigError: it is none of these.
+        ConfigError: the setting is none of these.
     """
     return _direction(given, "serialize")
 
 
 def deserializer_of(given: Any) -> Deserializer | None:
-    """Return the deserializer that a setting names: a callable, an object with ``deserialize``, or None for
-    raw bytes.
+    """Return the deserializer function for a setting, which may be a callable, an object with
+    ``deserialize``, or None for raw bytes.
 
     Raises:
-        ConfigError: it is none of these.
+        ConfigError: the setting is none of these.
     """
     return _direction(given, "deserialize")
 
@@ -72,7 +73,7 @@ def _direction(given: Any, name: str) -> Callable[[Any], Any] | None:
 
 
 _NO_JSON: Final = re.compile(r"\b(nan|inf)\b")
-"""How Python shows the numbers that JSON lacks."""
+"""Matches the repr of NaN and infinity, which JSON cannot represent."""
 
 
 def _encode_json(value: Any) -> bytes:
@@ -83,14 +84,18 @@ def _encode_json(value: Any) -> bytes:
 
 
 def _plain(value: Any) -> Any:
-    """A number or an array of numpy as plain values, which sums over columns and batches of Ray Data are."""
+    """Convert a numpy scalar or array to plain Python values. Column sums and Ray Data batches have these
+    types.
+    """
     if type(value).__module__ == "numpy":
         return value.tolist()
     raise TypeError(f"JSON has no {type(value).__name__}")
 
 
 def _refuse_nan(value: Any) -> None:
-    """Raise ValueError if there is a number that JSON lacks: encoders write null instead."""
+    """Raise ValueError if ``value`` contains NaN or infinity, which JSON encoders would silently write as
+    null.
+    """
     if isinstance(value, float) and not isfinite(value):
         raise ValueError(f"JSON has no {value}: write None or a text instead")
     if isinstance(value, dict):
@@ -101,8 +106,10 @@ def _refuse_nan(value: Any) -> None:
 
 
 json: Final[Serde[Any]] = Serde(_encode_json, _msgspec.json.decode)
-"""JSON in UTF-8, from plain values, dataclasses, msgspec structs, and numbers and arrays of numpy.
-Deserialising returns plain values. NaN and infinite numbers raise ValueError, because JSON has none."""
+"""A serde for JSON in UTF-8. It serialises plain values, dataclasses, msgspec structs, and numpy scalars and
+arrays, and deserialises to plain values. NaN and infinity raise ValueError, because JSON cannot represent
+them.
+"""
 
 
 def _decode_text(data: bytes) -> str:
@@ -110,15 +117,15 @@ def _decode_text(data: bytes) -> str:
 
 
 string: Final[Serde[str]] = Serde(str.encode, _decode_text)
-"""Text in UTF-8."""
+"""A serde for strings, encoded as UTF-8."""
 
 
 def pydantic(model: type[ModelT]) -> Serde[ModelT]:
-    """JSON of a pydantic model.
+    """Return a serde that stores instances of a pydantic model as JSON.
 
     Args:
-        model: its class. Serialising accepts instances, and validates anything else into one. Deserialising
-            validates too.
+        model: the model class. Serialising accepts instances, and validates any other value into an instance.
+            Deserialising also validates.
     """
 
     def serialize(value: ModelT) -> bytes:
@@ -132,6 +139,7 @@ def pydantic(model: type[ModelT]) -> Serde[ModelT]:
 
 
 def msgspec(kind: type[T]) -> Serde[T]:
-    """JSON of a msgspec struct, a dataclass or another type that msgspec supports. Deserialising checks the
-    type."""
+    """Return a JSON serde for a msgspec struct, a dataclass or any other type that msgspec supports.
+    Deserialising checks the type.
+    """
     return Serde(_encode_json, _msgspec.json.Decoder(kind).decode)

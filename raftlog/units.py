@@ -1,7 +1,8 @@
-"""Spans of time and sizes as people write them: ``7d``, ``1h30m``, ``1GB``, ``1GiB``.
+"""Parses and formats human-readable durations and sizes: ``7d``, ``1h30m``, ``1GB``, ``1GiB``.
 
-Settings, arguments and the command line all read and show them with these functions. A number without a unit
-has the unit of whatever takes it. Everything that is shown can be typed again. Importing this takes no time.
+Settings, arguments and the command line all use these functions. A number without a unit is in the unit of
+the setting or argument that receives it. Every formatted value can be parsed again. This module is cheap to
+import.
 """
 
 from __future__ import annotations
@@ -13,14 +14,18 @@ from typing import Any, Final, Literal, TypeAlias
 from raftlog.errors import ConfigError
 
 Span: TypeAlias = float | str | timedelta
-"""A span of time: a number, in the unit of whatever takes it, a text such as "90s", or a timedelta."""
+"""A duration: a string such as "90s", a timedelta, or a number in the unit of the setting that receives
+it.
+"""
 Size: TypeAlias = int | str
-"""A size: bytes, or a text such as "1GB" or "1GiB"."""
+"""A size: a number of bytes, or a string such as "1GB" or "1GiB"."""
 Unit: TypeAlias = Literal["ms", "s", "bytes"]
 
 LIKELY_MS_MIN: Final = 10**10
 LIKELY_MS_MAX: Final = 10**15
-"""Between these, a point in time is not doubted: see :func:`doubt_moment`."""
+"""Timestamps between LIKELY_MS_MIN and LIKELY_MS_MAX are plausible as milliseconds, so :func:`doubt_moment`
+does not warn about them.
+"""
 
 _TIME_UNITS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
 _TIME_WORDS: Final = _TIME_UNITS | {
@@ -40,38 +45,43 @@ _DECIMAL: Final = {f"{prefix}B": 1000**power for power, prefix in enumerate(["",
 _BINARY: Final = {f"{prefix}iB": 1024**power for power, prefix in enumerate("KMGTPE", 1)}
 _SIZE_WORDS: Final = (
     {unit.lower(): size for unit, size in (_DECIMAL | _BINARY).items()}
-    | {unit[:2].lower(): size for unit, size in _BINARY.items()}  # as Kubernetes writes them
+    | {unit[:2].lower(): size for unit, size in _BINARY.items()}  # Kubernetes' spelling: Ki, Mi, Gi
     | {"byte": 1, "bytes": 1}
 )
 _PART: Final = r"([0-9]{1,19})(?:\.([0-9]{1,19}))? ?([a-zA-Z]+) ?"
 _PARTS_MAX: Final = 6
 _DIGITS_MAX: Final = 100
-"""Of a number without a unit. With more than 308, an int would fit into no float."""
+"""The maximum length of a number without a unit. An int with more than 308 digits would overflow a float."""
 _EXPECTED: Final = {
     "ms": "is no span of time: write 500ms, 90s, 30m, 2h or 7d, or a number of milliseconds",
     "s": "is no span of time: write 500ms, 90s, 30m, 2h or 7d, or a number of seconds",
     "bytes": "is no size: write 64KiB, 500MB, 1GB (10^9) or 1GiB (2^30), or a number of bytes",
 }
 _FINE: Final = 10**19
-"""Sums are kept in such parts of a millisecond or a byte, so that no decimal is rounded."""
+"""The fixed-point scale for parsing. Milliseconds and bytes are multiplied by it, so that decimal fractions
+add up exactly.
+"""
 
 
 def unit_of(setting: str) -> Unit | None:
-    """The unit that a name states, as ``retention_ms``, ``append_bytes_max`` and ``segment.bytes`` do."""
+    """Return the unit that a setting's name contains, as in ``retention_ms``, ``append_bytes_max`` and
+    ``segment.bytes``, or None.
+    """
     words = re.split(r"[._-]", setting)
     return "ms" if "ms" in words else "bytes" if "bytes" in words else "s" if words[-1] == "s" else None
 
 
 def number_in(unit: Unit, given: Any, name: str) -> Any:
-    """Turn a text or a timedelta into a number of ``unit``. Milliseconds and bytes are rounded to whole ones.
+    """Convert a string or a timedelta to a number in ``unit``. Milliseconds and bytes are rounded to
+    integers.
 
-    Anything else, such as a number or None, is returned as it is. The caller checks its range.
+    Any other value, such as a number or None, is returned unchanged. The caller must check its range.
 
     Args:
-        name: of the setting or argument, for the error.
+        name: the name of the setting or argument, for the error message.
 
     Raises:
-        ConfigError: it is a bool, a text that says no such quantity, or so little that it would become 0.
+        ConfigError: the value is a bool, cannot be parsed, or is nonzero but would be rounded to 0.
     """
     if isinstance(given, timedelta) and unit != "bytes":
         fine: int | None = given // timedelta(microseconds=1) * _FINE // 1000
@@ -94,19 +104,23 @@ def number_in(unit: Unit, given: Any, name: str) -> Any:
 
 
 def seconds_of(given: Span, name: str) -> float:
-    """The seconds of a span; see :func:`number_in`."""
+    """Convert a duration to seconds. See :func:`number_in`."""
     seconds: float = number_in("s", given, name)
     return seconds
 
 
 def parse_span(text: str) -> int | None:
-    """The milliseconds of a text that has a unit, such as "90s" or "1h30m". None: it is no such text."""
+    """Parse a duration with a unit, such as "90s" or "1h30m", into milliseconds. Return None if the string is
+    not such a duration.
+    """
     fine = _sum_of(text, _TIME_WORDS, _PARTS_MAX)
     return None if fine is None else (fine + _FINE // 2) // _FINE
 
 
 def doubt_moment(ms: int) -> str:
-    """Say so if a number of milliseconds since 1970 looks like the present time in another unit."""
+    """Return a warning if a timestamp in milliseconds looks like the current time in another unit, and ""
+    otherwise.
+    """
     unit = (
         {10: "seconds", 16: "microseconds", 19: "nanoseconds"}.get(len(str(ms))) if 0 < ms < 2**62 else None
     )
@@ -127,8 +141,12 @@ def _plain_number(text: str) -> float | None:
 
 
 def _sum_of(text: str, words: dict[str, int], parts_max: int) -> int | None:
-    """The sum of a text's parts, each in a smaller unit than the one before. "1M" may be a month or a
-    million, and "1G" means 2^30 to Java and 10^9 to Kubernetes, so neither is understood."""
+    """Parse a string such as "1h30m" into the sum of its parts, scaled by ``_FINE``. Return None if it is
+    invalid.
+
+    Each part must have a smaller unit than the previous one. "1M" and "1G" are rejected as ambiguous: "1M"
+    may be a month or a million, and "1G" means 2^30 in Java but 10^9 in Kubernetes.
+    """
     text = text.strip()
     if not re.fullmatch(f"(?:{_PART}){{1,{parts_max}}}", text):
         return None
@@ -143,14 +161,16 @@ def _sum_of(text: str, words: dict[str, int], parts_max: int) -> int | None:
 
 
 def say(unit: Unit, number: float) -> str:
-    """A number of ``unit``, exactly: for what somebody has set."""
+    """Format a number in ``unit`` without rounding. Use this for configured values."""
     if unit == "bytes":
         return say_size(int(number))
     return say_span(number) if unit == "s" else _say_milliseconds(number)
 
 
 def say_setting(name: str, value: object) -> str:
-    """A setting's value: with a unit if its name has one. Kafka's -1 and its "never" stay numbers."""
+    """Format a setting's value, with a unit if the setting's name has one. Kafka's special values (-1 and
+    2^63 - 1) stay plain numbers.
+    """
     unit = unit_of(name)
     number = _plain_number(value) if isinstance(value, str) else value
     if unit is None or isinstance(number, bool) or not isinstance(number, int | float):
@@ -159,12 +179,12 @@ def say_setting(name: str, value: object) -> str:
 
 
 def say_span(seconds: float) -> str:
-    """A span, exactly: "7d", "90s", "1h23m20s"."""
+    """Format a duration without rounding, such as "7d", "90s" or "1h23m20s"."""
     return _say_milliseconds(round(seconds * 1000, 6))
 
 
 def _say_milliseconds(ms: float) -> str:
-    if ms <= 0 or ms % 1:  # also true of what is not finite
+    if ms <= 0 or ms % 1:  # also true for NaN and infinity
         return f"{ms / 1000:.9f}".rstrip("0").rstrip(".") + "s"
     rest = int(ms)
     unit, size = next(each for each in _TIME_UNITS.items() if rest % each[1] == 0)
@@ -178,23 +198,27 @@ def _say_milliseconds(ms: float) -> str:
 
 
 def say_size(size: int) -> str:
-    """A size, exactly, in the unit that needs the smallest number: "128MiB", "1GB", "1234B"."""
+    """Format a size without rounding, in the largest unit that divides it, such as "128MiB", "1GB" or
+    "1234B".
+    """
     units = [(size // each, unit) for unit, each in (_DECIMAL | _BINARY).items() if size % each == 0]
     return "{}{}".format(*min(units)) if size > 0 else f"{size}B"
 
 
 def about_span(seconds: float) -> str:
-    """A measured span, in its largest unit: "250ms", "45s", "2.5h", "12d"."""
+    """Format a measured duration, rounded in its largest unit, such as "250ms", "45s", "2.5h" or "12d"."""
     return _about(seconds * 1000, dict(reversed(_TIME_UNITS.items()))) if seconds else "0s"
 
 
 def about_size(size: float) -> str:
-    """A measured size, in its largest decimal unit: "512B", "1.2GB", "340MB"."""
+    """Format a measured size, rounded in its largest decimal unit, such as "512B", "1.2GB" or "340MB"."""
     return _about(size, _DECIMAL)
 
 
 def _about(number: float, units: dict[str, int]) -> str:
-    """With one decimal below 10. ``units`` begin with the smallest."""
+    """Format a rounded number in the largest unit that fits, with one decimal if it is below 10. ``units``
+    must be in ascending order.
+    """
     sizes = [*units.values()]
     for (unit, size), larger in zip(units.items(), [*sizes[1:], None], strict=True):
         count = round(number / size, 1 if abs(number) < 10 * size and size > 1 else 0)
