@@ -1,6 +1,7 @@
-"""Kafka's protocol: a second listener in each broker, through which unmodified Kafka clients use the cluster.
+"""The Kafka protocol: a second listener in each broker, through which unmodified Kafka clients use the
+cluster.
 
-To serve a request, write a handler and give it a row in :mod:`raftlog.kafka.apis`::
+To support a new request, write a handler and add it to the table in :mod:`raftlog.kafka.apis`::
 
     async def list_offsets(session: Session, request: Any) -> Any:
         answer = await session.ask(broker_id, rpc.ListOffsetsRequest(...))
@@ -8,60 +9,62 @@ To serve a request, write a handler and give it a row in :mod:`raftlog.kafka.api
 
     Api("list_offsets", 1, 11, offsets.list_offsets)
 
-- ``request`` is the entity of ``kio.schema.list_offsets.v<version>.request``. Older versions lack fields:
-  read those with ``getattr(request, name, default)``.
-- :func:`raftlog.kafka.entities.response_to` makes the response in the request's version, and leaves out what
-  that version lacks. The names of fields are those of kio's newest version: ``throttle_time``, not
+- ``request`` is the entity from ``kio.schema.list_offsets.v<version>.request``. Older versions lack some
+  fields, so read those with ``getattr(request, name, default)``.
+- :func:`raftlog.kafka.entities.response_to` builds the response in the request's version, and omits the
+  fields that this version lacks. Use the field names of kio's newest version: ``throttle_time``, not
   ``throttle_time_ms``.
-- :class:`raftlog.kafka.session.Session` is a handler's only way to the brokers: ``ask`` any of them,
-  ``call`` this one, or have ``router.ask`` find the leader of a log. It has the metadata (``image``) and this
-  broker's ``replicas``, too. What changes topics, users or the cluster goes through
-  :func:`raftlog.kafka.controller.change_metadata`. ``session.followed`` ends a wait.
-- A RaftlogError that a handler raises becomes the response's ``error_code``. Where a response has errors
-  only of single topics or partitions, the handler catches them and uses
+- A handler reaches the brokers only through its :class:`raftlog.kafka.session.Session`. ``ask`` sends a
+  request to any broker, ``call`` sends one to this broker, and ``router.ask`` sends one to the leader of a
+  log. The session also exposes the metadata (``image``) and this broker's ``replicas``. Changes to topics,
+  users or the cluster go through :func:`raftlog.kafka.controller.change_metadata`. A long poll must end when
+  ``session.followed`` is done.
+- If a handler raises a RaftlogError, it becomes the response's ``error_code``. If the response has only
+  per-topic or per-partition errors, the handler must catch the errors itself and convert them with
   :func:`raftlog.kafka.errors.error_code`.
-- Ask first whether the client may do that: :meth:`raftlog.kafka.session.Session.check`, and
+- Check the client's permissions first, with :meth:`raftlog.kafka.session.Session.check`, or with
   :func:`raftlog.kafka.permissions.refuse_topics` for many topics. ``tests/kafka/permission_table.py`` has a
-  row for each request, for the tests and the documentation.
-- A handler that raises anything else has a bug: it is logged, and the connection closes.
+  row for each request, which both the tests and the documentation use.
+- Any other exception from a handler is a bug. It is logged, and the connection is closed.
 
-In tests, ``LocalCluster(kafka=True).kafka_servers`` is what clients take as ``bootstrap.servers``. In a
-simulated cluster, set ``kafka_port`` in its config; ``broker.kafka.address`` is where it listens.
+In tests, pass ``LocalCluster(kafka=True).kafka_servers`` to clients as ``bootstrap.servers``. In a simulated
+cluster, set ``kafka_port`` in the config, and connect to ``broker.kafka.address``.
 
 In a cluster on Ray, ``raftlog.start(kafka_port=9092)`` opens the ports.
 
-Clients and tools do not notice these differences from Kafka, but programs that write requests by hand may
-(docs/FROM_KAFKA.md has those that users notice, and docs/contributing/DIVERGENCE.md further ones):
+Clients and tools do not notice the following differences from Kafka, but programs that build requests by hand
+may. docs/FROM_KAFKA.md lists the differences that users notice, and docs/contributing/DIVERGENCE.md lists
+more.
 
-- Leader epochs begin at 1. 0 stands for "not known", as some clients written in Go mean it.
-- Produce: a duplicate of an older batch than the last five is DUPLICATE_SEQUENCE_NUMBER, which clients take
-  for a success, and not OUT_OF_ORDER_SEQUENCE_NUMBER. A batch whose header has fields without a meaning is
-  refused (INVALID_RECORD).
-- Fetch: answers have whole batches, and the session 0, so each request names all its partitions. They name
-  the aborted transactions that have records in them, and no later ones.
-- ListOffsets: times are those of records that are there, never of deleted ones or of transaction markers. The
-  beginning comes without its leader epoch.
-- CreateTopics, AlterConfigs: a setting without a value gets its default. ``max.message.bytes`` is 1 KiB to
-  32 MiB.
-- DescribeConfigs knows topics, brokers and share groups, and no loggers or client metrics.
-  AlterClientQuotas only removes ``controller_mutation_rate``.
-- OffsetCommit: no group has an empty name. DeleteGroups: UNSTABLE_OFFSET_COMMIT while a transaction is about
-  to commit offsets of the group.
-- ConsumerGroupHeartbeat: a member of a group that is gone gets UNKNOWN_MEMBER_ID, after which clients join
-  again, and not GROUP_ID_NOT_FOUND. Who is no member may leave. Topics of an expression are assigned at once,
-  and not with the next heartbeat.
-- ShareGroupHeartbeat: an unknown member gets UNKNOWN_MEMBER_ID, also of a group that is not there.
-- ShareFetch: partitions without records, errors or acknowledgements are left out. An unknown topic is an
-  error of its own, and not of the whole request.
-- AddPartitionsToTxn, AddOffsetsToTxn, EndTxn: a producer with another id than the transactional id has now is
-  PRODUCER_FENCED (INVALID_PRODUCER_EPOCH in old versions), and not INVALID_PRODUCER_ID_MAPPING.
-- EndTxn: an abort of nothing succeeds. The epoch that a producer has just replaced by its next one is
-  INVALID_TXN_STATE, and not PRODUCER_FENCED.
-- What makes no sense, such as a partition that is named twice, a timeout of 0 or a cursor that does not
-  belong to the request, may get another error, or an answer as far as it can be understood.
+- Leader epochs start at 1. Epoch 0 means "unknown", which is how some Go clients use it.
+- Produce: a duplicate of a batch older than the last five gets DUPLICATE_SEQUENCE_NUMBER, which clients treat
+  as success, instead of OUT_OF_ORDER_SEQUENCE_NUMBER. A batch with meaningless values in its header is
+  rejected (INVALID_RECORD).
+- Fetch: responses contain only whole batches, and always have session id 0, so each request must list all its
+  partitions. A response lists the aborted transactions that have records in it, but no later ones.
+- ListOffsets: timestamp lookups match only existing records, never deleted records or transaction markers.
+  The earliest offset is returned without a leader epoch.
+- CreateTopics, AlterConfigs: a setting without a value gets its default. ``max.message.bytes`` must be
+  between 1 KiB and 32 MiB.
+- DescribeConfigs supports topics, brokers and share groups, but not loggers or client metrics.
+  AlterClientQuotas can remove ``controller_mutation_rate``, but cannot set it.
+- OffsetCommit: the group id must not be empty. DeleteGroups returns UNSTABLE_OFFSET_COMMIT while a
+  transaction has pending offsets for the group.
+- ConsumerGroupHeartbeat: a member of a group that no longer exists gets UNKNOWN_MEMBER_ID, which makes
+  clients rejoin, instead of GROUP_ID_NOT_FOUND. A leave request from a non-member succeeds. Topics that match
+  a regular expression are assigned immediately, instead of with the next heartbeat.
+- ShareGroupHeartbeat: an unknown member gets UNKNOWN_MEMBER_ID, even if the group does not exist.
+- ShareFetch: partitions without records, errors or acknowledgements are omitted. An unknown topic gets its
+  own error instead of failing the whole request.
+- AddPartitionsToTxn, AddOffsetsToTxn, EndTxn: a producer id that is not the transactional id's current one
+  gets PRODUCER_FENCED (INVALID_PRODUCER_EPOCH in old versions) instead of INVALID_PRODUCER_ID_MAPPING.
+- EndTxn: aborting when no transaction is open succeeds. The epoch that a producer has just bumped gets
+  INVALID_TXN_STATE instead of PRODUCER_FENCED.
+- A nonsensical request, such as one with a duplicate partition, a timeout of 0 or a cursor that does not
+  match the request, may get a different error or a best-effort response.
 
-The modules, the highest first: ``listener``, ``connection``, ``apis``, the handlers, what several of them
-use, ``errors`` and ``session``, ``entities``, ``lengths`` and ``partial_frame``.
+The modules, from the top layer down, are ``listener``, ``connection``, ``apis``, the handlers, the helpers
+that handlers share, ``errors`` and ``session``, ``entities``, ``lengths`` and ``partial_frame``.
 """
 
 from __future__ import annotations
@@ -72,6 +75,6 @@ from raftlog.errors import ConfigError
 
 
 def check_installed() -> None:
-    """Raise ConfigError if the schemas of Kafka's protocol are not installed."""
+    """Raise ConfigError if ``kio``, which provides the schemas of the Kafka protocol, is not installed."""
     if find_spec("kio") is None:
         raise ConfigError("for Kafka clients, brokers need more packages: pip install 'raftlog[kafka]'")

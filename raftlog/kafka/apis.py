@@ -1,4 +1,6 @@
-"""The requests that are served. ApiVersions tells clients of them, and docs/reference/kafka.md lists them."""
+"""The table of supported Kafka requests. ApiVersions reports it to clients, and docs/reference/kafka.md lists
+it.
+"""
 
 from __future__ import annotations
 
@@ -39,24 +41,24 @@ from raftlog.state.queues import OpenQueue
 _SHARES: Final = "share.version"
 _TRANSACTIONS: Final = "transaction.version"
 _KIP_890: Final = 2
-"""The level of that feature from which on clients use an epoch for each transaction."""
+"""The ``transaction.version`` level from which clients use a new producer epoch for each transaction."""
 
 Handler: TypeAlias = Callable[[Session, Any], Awaitable[Any]]
 
 
 @dataclass(frozen=True, slots=True)
 class Api:
-    """A request that is served.
+    """A supported Kafka request type.
 
     Args:
-        name: as in kio's schemas.
-        lowest: the first version that is served.
-        highest: the last one.
-        handler: returns the response: an entity, a list of buffers with the encoded body, or None if the
-            client expects no answer.
-        is_pipelined: it starts while others of its kind before it are not answered yet. All that needs their
-            order happens before the handler first waits.
-        advertised_from: the first version that ApiVersions names, if it is another one than ``lowest``.
+        name: the request's name in kio's schemas.
+        lowest: the lowest supported version.
+        highest: the highest supported version.
+        handler: the function that serves the request. It returns a response entity, a list of buffers with
+            the encoded body, or None if the client expects no response.
+        is_pipelined: whether the handler may start while earlier requests of the same type are still in
+            flight. Such a handler must do everything that depends on request order before it first waits.
+        advertised_from: the lowest version that ApiVersions reports, if it differs from ``lowest``.
     """
 
     name: str
@@ -80,7 +82,9 @@ async def api_versions(session: Session, request: Any) -> Any:
 
 @cache
 def _encode_versions(version: int, *, has_queues: bool) -> bytes:
-    """The response to a valid request. Clients ask with each connection."""
+    """Encode the response to a valid ApiVersions request. It is cached because clients send one on every
+    connection.
+    """
     key, encoded = API_KEYS["api_versions"], io.BytesIO()
     values = {
         "api_keys": _advertised(),
@@ -100,10 +104,11 @@ def _encode_versions(version: int, *, has_queues: bool) -> bytes:
 
 
 async def refuse_anonymous(session: Session, request: Any) -> Any:
-    """The answer to a client that has to log in first.
+    """Respond to a request from a client that must log in first but has not done so.
 
     Raises:
-        AuthenticationFailed: there is none that says so.
+        AuthenticationFailed: always, unless this is a Metadata request whose topics can be reported as
+            unauthorized.
     """
     error = AuthenticationFailed(
         "this cluster takes no anonymous clients: set security.protocol=SASL_SSL, sasl.mechanism, the user "
@@ -118,8 +123,11 @@ async def refuse_anonymous(session: Session, request: Any) -> Any:
 
 
 def unsupported_version() -> Any:
-    """The answer to an ApiVersions request of a version that is not served. It has version 0, which every
-    client reads, and says in which version to ask again."""
+    """Return the response to an ApiVersions request with an unsupported version.
+
+    The response uses version 0, which every client can read, and lists the versions that the client may retry
+    with.
+    """
     values = {"error_code": ErrorCode.unsupported_version, "api_keys": _advertised()}
     return make_entity(load_response_schema(API_KEYS["api_versions"], 0), values)
 
@@ -201,9 +209,9 @@ APIS: Final[dict[int, Api]] = {
         Api("describe_cluster", 0, 2, metadata.describe_cluster),
     )
 }
-"""Number of a request -> the request."""
+"""Maps each supported API key to its description and handler."""
 
 BEFORE_LOGIN: Final = frozenset(
     API_KEYS[name] for name in ("api_versions", "sasl_handshake", "sasl_authenticate")
 )
-"""The requests of clients that have to log in first."""
+"""The API keys of the requests that a client may send before it has logged in."""

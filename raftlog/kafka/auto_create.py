@@ -1,4 +1,4 @@
-"""Topics that are created because a client asks for them."""
+"""Auto-creates the missing topics that a Kafka client names in a Metadata request."""
 
 from __future__ import annotations
 
@@ -17,16 +17,18 @@ from raftlog.net.rpc import CreateTopicRequest
 
 _TIMEOUT_S: Final = 10.0
 _AT_ONCE: Final = 10
-"""How many topics one request has created at the same time."""
+"""The maximum number of topics that one request creates concurrently."""
 _KAFKAS_OWN: Final = frozenset({"__cluster_metadata", "__consumer_offsets", "__transaction_state"})
-"""Tools look for these. Empty topics of that name would mislead them."""
+"""Kafka's internal topics, which are never auto-created. Tools look for them, and empty topics with these
+names would mislead those tools.
+"""
 
 
 async def create_missing(session: Session, names: Sequence[str]) -> Mapping[str, ErrorCode]:
-    """Create these topics, which this broker's metadata do not have, if the cluster and the client's
-    permissions allow it.
+    """Create topics that are missing from this broker's metadata, if auto-creation is enabled and the client
+    has permission.
 
-    Returns the error of each that does not exist afterwards.
+    Returns the error code for each topic that still does not exist.
     """
     config = session.config
     errors = dict.fromkeys(names, ErrorCode.unknown_topic_or_partition)
@@ -55,5 +57,5 @@ async def create_missing(session: Session, names: Sequence[str]) -> Mapping[str,
         async with asyncio.timeout(_TIMEOUT_S):
             await asyncio.gather(*map(create, sorted(wanted)))
     except TimeoutError:
-        pass  # clients ask again for what is still missing
+        pass  # Clients retry the topics that are still missing.
     return errors

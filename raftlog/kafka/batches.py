@@ -1,4 +1,4 @@
-"""Record batches as Kafka clients get them: without the frames around them, and as many as have room."""
+"""Extracts record batches from log frames for Kafka clients, up to the size limit of a response."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from raftlog.record.control import decode_marker
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer
 
 _FRAME: Final = struct.Struct(">I8xB")
-"""Length and kind of a frame."""
+"""The layout of the length and kind fields in a log frame's header."""
 _ATTRIBUTES_AT: Final = 22
-"""The lower byte of a batch's attributes."""
+"""The position of the low byte of the attributes field in a batch header."""
 _BEGINNING: Final = struct.Struct(">q35xq")
-"""Base offset and producer id of a batch."""
+"""The layout of the base offset and producer id fields in a batch header."""
 _NEVER: Final = 1 << 63
-"""Above all offsets."""
+"""A sentinel that is greater than every offset."""
 
 
 def batches_in(frames: Iterable[Buffer]) -> Iterator[memoryview]:
-    """The batches in contiguous frames. Each buffer has whole frames."""
+    """Yield the record batches in a sequence of log frames. Each buffer must contain only whole frames."""
     for buffer in frames:
         view = memoryview(buffer)
         position, end = 0, len(view)
@@ -33,17 +33,17 @@ def batches_in(frames: Iterable[Buffer]) -> Iterator[memoryview]:
 
 
 class FetchedBatches:
-    """The batches of one partition in an answer.
+    """Collects the batches of one partition for a Fetch response.
 
     Args:
-        offset: the first record that is wanted.
-        bytes_max: batches that do not fit into so many bytes are left out,
-        at_least_one: but not the very first one.
+        offset: the first offset that the client wants.
+        bytes_max: the size limit. Batches that would exceed it are left out.
+        at_least_one: whether to include the first batch even if it exceeds the limit.
 
     Attributes:
-        bytes_left: of ``bytes_max``.
+        bytes_left: the unused part of ``bytes_max``.
         has_room: whether another batch may fit.
-        next_offset: after the last record.
+        next_offset: the offset after the last collected record.
     """
 
     __slots__ = ("_aborted", "_at_least_one", "_markers", "bytes_left", "found", "has_room", "next_offset")
@@ -58,14 +58,14 @@ class FetchedBatches:
         self._markers: list[memoryview] = []
 
     def add(self, frames: Iterable[Buffer], aborted: Iterable[tuple[int, int, int]] = ()) -> bool:
-        """Add the batches in the frames that follow, as far as there is room.
+        """Add the batches from the next log frames until the size limit is reached.
 
         Args:
-            aborted: the aborted transactions among them; see
+            aborted: the aborted transactions in these frames; see
                 :meth:`raftlog.state.partition.PartitionState.aborted_in`.
 
         Returns:
-            Whether one was added.
+            Whether any batch was added.
         """
         found, left, before = self.found, self.bytes_left, len(self.found)
         for batch in batches_in(frames):
@@ -86,14 +86,15 @@ class FetchedBatches:
         return True
 
     def aborted(self) -> list[tuple[int, int]]:
-        """(producer id, first offset) of the transactions whose records the consumer skips.
+        """Return (producer id, first offset) for each aborted transaction whose records the consumer must
+        skip.
 
-        They are in the order in which they first appear among the batches. Kafka has them in the order of
-        their ends, and most clients sort them. KafkaJS takes at most one from the list with each record: in
-        this order it is never late, and so gives out no aborted records.
+        The list is ordered by where each transaction first appears in the batches. Kafka orders it by where
+        the transactions end, and most clients sort it themselves. KafkaJS, however, takes at most one entry
+        from the list per record. With this order it never falls behind, and so never returns aborted records.
 
-        Transactions may also be aborted where they have no records. Some clients fail at such a marker if its
-        producer is not in the list, so it is added.
+        A transaction can have an abort marker in a partition where it has no records. Some clients fail on
+        such a marker if its producer is not in the list, so the producer is added.
         """
         aborted = self._aborted
         if not aborted and not self._markers:

@@ -1,4 +1,6 @@
-"""What tools ask of a cluster: where replicas are, and what raftlog has no need of."""
+"""Handlers for the cluster administration requests of Kafka's tools: replica placement, and features that
+raftlog does not need.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ from raftlog.state.image import Topic
 
 KAFKAS_METADATA: Final = "__cluster_metadata"
 PARTITIONS_MAX: Final = 2000
-"""The most partitions in one answer to DescribeTopicPartitions, as in Kafka."""
+"""The maximum number of partitions in one DescribeTopicPartitions response, as in Kafka."""
 _PLACED: Final = "the controller decides where replicas are; raftlog drain empties a broker"
 
 
@@ -63,7 +65,9 @@ async def describe_log_dirs(session: Session, request: Any) -> Any:
 
 
 async def alter_replica_log_dirs(session: Session, request: Any) -> Any:
-    """Each broker has one directory, so a replica is there already or can go nowhere."""
+    """Handle AlterReplicaLogDirs. Each broker has only one directory, so the request succeeds only if it
+    names that directory.
+    """
     own = session.identity.disk_id.hex()
     refusal = session.refusal(Operation.ALTER, Resource.CLUSTER)
 
@@ -90,7 +94,9 @@ async def alter_replica_log_dirs(session: Session, request: Any) -> Any:
 
 
 async def elect_leaders(session: Session, request: Any) -> Any:
-    """Partitions elect their leaders themselves, and the preferred one leads when it can."""
+    """Handle ElectLeaders by reporting that no election is needed. Partitions elect their own leaders, and
+    the preferred leader takes over when it can.
+    """
     refusal = session.refusal(Operation.ALTER, Resource.CLUSTER)
     denied = {} if refusal is None else failure(refusal)
 
@@ -118,7 +124,9 @@ async def elect_leaders(session: Session, request: Any) -> Any:
 
 
 async def alter_partition_reassignments(session: Session, request: Any) -> Any:
-    """Accept what is so already. The controller decides where replicas are, and would undo anything else."""
+    """Accept a reassignment only if it matches the current placement. The controller places replicas, and
+    would undo any other assignment.
+    """
     refusal = session.refusal(Operation.ALTER, Resource.CLUSTER)
     denied = {} if refusal is None else failure(refusal)
 
@@ -172,7 +180,7 @@ async def list_partition_reassignments(session: Session, request: Any) -> Any:
 
 
 async def describe_topic_partitions(session: Session, request: Any) -> Any:
-    """Describe topics in the order of their names, as many partitions as fit in one answer."""
+    """Describe topics in name order, with as many partitions as fit in one response."""
     asked = {each.name for each in request.topics}
     refused = {name for name in asked if session.refusal(Operation.DESCRIBE, Resource.TOPIC, name)}
     visible = (
@@ -233,7 +241,7 @@ def _describe_partition(session: Session, topic: Topic, index: int, alive: set[i
 
 
 async def describe_quorum(session: Session, request: Any) -> Any:
-    """Describe the metadata group under the name that it has in Kafka."""
+    """Describe the metadata Raft group under Kafka's name for it, ``__cluster_metadata``."""
     session.check(Operation.DESCRIBE, Resource.CLUSTER)
     rows: dict[int, ReplicaRow] = {}
 
@@ -263,9 +271,10 @@ async def describe_quorum(session: Session, request: Any) -> Any:
 
 
 async def list_config_resources(session: Session, request: Any) -> Any:
-    """Name what has settings."""
+    """List the topics, brokers and groups that have settings."""
     session.check(Operation.DESCRIBE_CONFIGS, Resource.CLUSTER)
-    wanted = set(getattr(request, "resource_types", ()))  # version 0 asks for metrics of clients alone
+    # Version 0 lists only client metrics resources, which raftlog does not have.
+    wanted = set(getattr(request, "resource_types", ()))
 
     def resources() -> Iterator[tuple[int, str]]:
         if request.__version__ >= 1:
@@ -285,5 +294,5 @@ async def list_config_resources(session: Session, request: Any) -> Any:
 
 
 async def describe_delegation_token(_session: Session, request: Any) -> Any:
-    """There are no tokens."""
+    """Report that delegation tokens are disabled, because raftlog does not support them."""
     return response_to(request, error_code=ErrorCode.delegation_token_auth_disabled)

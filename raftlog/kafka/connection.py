@@ -1,15 +1,15 @@
-"""A connection of a Kafka client: frames in, answers out, in the order of the requests.
+"""A Kafka client's connection: reads request frames, and writes the responses in request order.
 
-Produce requests start at once, one behind another, because appending is synchronous and the sync of the disk
-can cover many of them. Every other request starts when all before it are answered, as in Kafka: a client may
-rely on it. So a waiting Fetch holds up what is behind it, and ends its wait when something is
-(:attr:`raftlog.kafka.session.Session.followed`).
+Consecutive Produce requests are pipelined, because appending is synchronous and one disk sync can cover many
+of them. As in Kafka, every other request starts only when all earlier ones have been answered, and clients
+may rely on this. A waiting Fetch would therefore block the requests behind it, so it ends its wait as soon as
+another request arrives (:attr:`raftlog.kafka.session.Session.followed`).
 
-What a client can make this process hold in memory is limited. A frame grows with the bytes that have arrived,
-whatever its length claims. No more is read while the unanswered requests of this connection or of all
-together exceed their limits, or while the client does not read its answers; then no request is started
-either. Incomplete requests and unread answers of all clients together have a limit, too: above it, the
-connection that has most of them closes.
+The memory that a client can make this process use is limited. A frame's buffer grows with the bytes that have
+arrived, regardless of the length that the frame claims. Reading pauses while the in-flight requests of this
+connection, or of all connections, exceed their limit. While the client does not read its responses, reading
+pauses and no request is started. There is also a limit on the incomplete requests and unread responses of all
+clients together. When it is exceeded, the connection that holds the most is closed.
 """
 
 from __future__ import annotations
@@ -54,21 +54,24 @@ _OF_MEMBERS: Final = frozenset(
     API_KEYS[name]
     for name in ("consumer_group_heartbeat", "heartbeat", "join_group", "share_group_heartbeat", "sync_group")
 )
-"""Requests of clients that lose their place in a group if they are not heard."""
+"""The API keys of group membership requests. A client that sends them is removed from its group if the
+connection is paused for too long.
+"""
 _REQUEST_BYTES_MAX: Final = 1 << 20
-"""Limit of requests without records."""
+"""The maximum size of any request other than Produce."""
 TLS_REQUIRED: Final = TlsRequired("the cluster takes no connections without TLS: set security.protocol=SSL")
 SILENCE_S: Final = 60.0
-"""A connection on which no request has ever come, nor anything for so long, closes."""
+"""A connection that has not yet sent a complete request is closed after this long without data."""
 REFUSED_S: Final = 1.0
-"""When a login has failed, the connection closes so long after the answer. A client that finds it closed
-before it has read the answer would not report why."""
+"""The delay between sending the response to a failed login and closing the connection. A client that finds
+the connection closed before it reads the response would not report the reason.
+"""
 _LOGIN_BYTES_MAX: Final = 1 << 16
-"""Limit of a message of a login."""
+"""The maximum size of a raw SASL token."""
 
 
 class _Call:
-    """A request that is not answered yet."""
+    """A request that has not been answered yet."""
 
     __slots__ = ("answer", "api", "body", "correlation", "is_bare", "is_done", "size", "version")
 
@@ -81,22 +84,22 @@ class _Call:
         self.body = body
         self.size = size
         self.is_bare = is_bare
-        """It came without a header, and so does its answer."""
+        """True for a raw SASL token, which has no request header. Its response has no header either."""
         self.is_done = False
         self.answer: Sequence[Buffer] = ()
 
 
 class KafkaConnection(asyncio.BufferedProtocol):
-    """An accepted connection.
+    """An accepted connection from a Kafka client.
 
     Args:
-        port: has accepted it.
-        serial: its number.
+        port: the listener that accepted the connection.
+        serial: the connection's sequence number within the listener.
 
     Attributes:
-        buffered_bytes: of its incomplete request and its unread answers, when they were last counted.
-        is_encrypted: it uses TLS.
-        used_s: loop time at which the client last sent something.
+        buffered_bytes: the size of the incomplete request and the unread responses, as of the last count.
+        is_encrypted: whether the connection uses TLS.
+        used_s: the loop time at which the client last sent data.
     """
 
     def __init__(self, port: KafkaListener, serial: int) -> None:
@@ -109,7 +112,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._transport: asyncio.Transport | None = None
         self._partial: PartialFrame | None = None
         self._is_direct = False
-        """Bytes are received in their place in the incomplete request."""
+        """True if the current read goes directly into the buffer of the incomplete request."""
         self._waiting: deque[_Call] = deque()
         self._started: deque[_Call] = deque()
         self._held_bytes = 0
@@ -121,10 +124,12 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self.is_encrypted = False
         self.used_s = self._loop.time()
         self._silence: asyncio.TimerHandle | None = None
-        """Runs until the first request."""
+        """The timer that closes a silent connection. It is cancelled when the first request arrives."""
 
     def __hash__(self) -> int:
-        return self._serial  # not the address, so that sets of connections have the same order in every run
+        # Hash by serial number instead of memory address, so that sets of connections have the same order in
+        # every run.
+        return self._serial
 
     def __eq__(self, other: object) -> bool:
         return self is other
@@ -135,7 +140,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
     @property
     def client_id(self) -> str:
-        """What the client calls itself, and the address that it comes from."""
+        """The client id and the client's host, as "id@host"."""
         return f"{self._session.client_id or 'kafka'}@{self._session.host}"
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -148,7 +153,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._session.connected(self, is_encrypted=self.is_encrypted)
         self._silence = self._loop.call_later(SILENCE_S, self._check_silence)
         self._port.opened(self)
-        if self._is_early:  # not every request has an answer that says so, but every client connects again
+        # Not every response can report "try again later", but every client reconnects after a close.
+        if self._is_early:
             self.close(Busy("the broker is starting, and does not know yet who may do what"))
             return
         if self._port.tls.is_required and not self.is_encrypted:
@@ -205,7 +211,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._check_buffered()
 
     def _divide(self, data: bytes) -> None:
-        """Take the complete frames, and keep the beginning of the next one."""
+        """Split received bytes into frames, queue the complete ones, and keep the start of the next one."""
         partial, position, end, view = self._partial, 0, len(data), memoryview(data)
         start, frame_size = _START, _frame_size
         if self._session.takes_tokens:
@@ -213,7 +219,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
         elif self._session.must_log_in:
             frame_size = _size_before_login
         if partial is not None:
-            # The rest of one frame alone, so that it is copied once and the others are not.
+            # Copy only the rest of the incomplete frame, so that it is copied once and the following frames
+            # are not copied at all.
             if not partial.size:
                 position = partial.fill(start.size, data, position)
                 if partial.have < start.size:
@@ -235,7 +242,9 @@ class KafkaConnection(asyncio.BufferedProtocol):
             self._keep(data, position, 0)
 
     def _keep(self, data: bytes, position: int, size: int) -> None:
-        """Keep the beginning of a frame of ``size`` bytes, or of one whose size is unknown."""
+        """Buffer the start of an incomplete frame. ``size`` is the frame's total size, or 0 if that is not
+        known yet.
+        """
         partial = self._partial = PartialFrame()
         partial.fill(size or _START.size, data, position)
         partial.size = size
@@ -243,7 +252,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
     def _take(self, frame: memoryview) -> None:
         self._end_silence()
         if self._session.takes_tokens:
-            # with its length, it is what follows the header in version 0 of SaslAuthenticate
+            # A raw SASL token with its length prefix is the body of a SaslAuthenticate v0 request.
             body = memoryview(_LENGTH.pack(len(frame)) + frame)
             self._wait(_Call(APIS[_AUTHENTICATE], 0, 0, body, len(frame) + REQUEST_BYTES, is_bare=True))
             return
@@ -289,7 +298,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
             self._port.spawn(self._serve_counted(call) if self._quotas.is_set else self._serve(call))
 
     async def _serve_counted(self, call: _Call) -> None:
-        """Serve a request, and count how long each step of it holds up the event loop."""
+        """Serve a request, and charge the event loop time of each of its steps to the client's quota."""
         await _in_steps(self._serve(call), self._session.begin_step, self._end_step)
 
     def _end_step(self) -> None:
@@ -323,7 +332,9 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._send_ready()
 
     def _with_throttle(self, response: Any) -> Any:
-        """The response says how long the client has to pause, if that is not encoded already."""
+        """Return the response with its ``throttle_time`` set. A response that is already encoded is returned
+        unchanged.
+        """
         if not hasattr(response, "throttle_time") or not (throttle_ms := self._session.throttle_ms()):
             return response
         return replace(response, throttle_time=datetime.timedelta(milliseconds=throttle_ms))
@@ -342,7 +353,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
             raise
 
     def _send_ready(self) -> None:
-        """Send the answers that are due, and start what has waited for them."""
+        """Send the finished responses in request order, and start the requests that were waiting for them."""
         started, answers = self._started, list[Buffer]()
         while started and started[0].is_done:
             answers.extend(started.popleft().answer)
@@ -369,14 +380,14 @@ class KafkaConnection(asyncio.BufferedProtocol):
             self._pauses.resume(OVER_CONNECTION_BUDGET)
 
     def _pause_for_quota(self) -> None:
-        """Do not read the client's next requests before its quota allows it."""
+        """Pause reading from the client until its quota allows more requests."""
         if self._quotas.is_set and not self._closed:
             pause_s = self._session.pause_until - self._loop.time()
             if pause_s > 0:
                 self._quotas.throttled_s += self._pauses.pause_for_quota(pause_s, self._session.pause_max_s)
 
     def count_buffered(self) -> None:
-        """Bring ``buffered_bytes`` up to date, here and in the port."""
+        """Update ``buffered_bytes`` of this connection, and the total in the listener."""
         size = 0 if self._partial is None else self._partial.held_bytes
         if self._transport is not None and not self._transport.is_closing():
             size += self._transport.get_write_buffer_size()
@@ -401,7 +412,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
     # -- the end ---------------------------------------------------------------------------------------------
 
     def close(self, error: Exception | None = None) -> None:
-        """Close at once, and drop what was not sent yet."""
+        """Close the connection immediately, discarding any unsent data."""
         if self._closed:
             return
         if error is not None:
@@ -434,7 +445,9 @@ class KafkaConnection(asyncio.BufferedProtocol):
 def _in_steps(
     work: Coroutine[Any, Any, None], begin: Callable[[], None], end: Callable[[], None]
 ) -> Generator[Any, None, None]:
-    """Run ``work``, and call ``begin`` and ``end`` around what it does between two waits."""
+    """Run the coroutine ``work``, calling ``begin`` each time it resumes and ``end`` each time it suspends or
+    finishes.
+    """
     error: BaseException | None = None
     while True:
         begin()
@@ -452,7 +465,7 @@ def _in_steps(
 
 
 def _frame_size(data: Buffer, position: int) -> int:
-    """The size of the frame that begins at ``position``, its length included."""
+    """Return the size of the request frame at ``position``, including its length prefix."""
     length, key = _START.unpack_from(data, position)
     limit = FRAME_BYTES_MAX if key == _PRODUCE else _REQUEST_BYTES_MAX
     if _HEADER.size <= length <= limit:
@@ -461,7 +474,9 @@ def _frame_size(data: Buffer, position: int) -> int:
 
 
 def _size_before_login(data: Buffer, position: int) -> int:
-    """The same for a client that has to log in first: it may not send records yet."""
+    """Return the size of the frame at ``position`` for a client that has not logged in yet. Produce requests
+    get no higher size limit here.
+    """
     size = _frame_size(data, position)
     if size > _REQUEST_BYTES_MAX:
         raise ProtocolError(f"a request of {size} bytes before the login")
@@ -469,7 +484,7 @@ def _size_before_login(data: Buffer, position: int) -> int:
 
 
 def _token_size(data: Buffer, position: int) -> int:
-    """The size of the message of a login that begins at ``position``, its length included."""
+    """Return the size of the raw SASL token at ``position``, including its length prefix."""
     (length,) = _LENGTH.unpack_from(data, position)
     if not 0 <= length <= _LOGIN_BYTES_MAX:
         raise ProtocolError(f"{length} bytes are no message of a login")
@@ -477,10 +492,10 @@ def _token_size(data: Buffer, position: int) -> int:
 
 
 def _decode(call: _Call, schema: Schema) -> Any:
-    """The request. Its bytes are given up.
+    """Decode the request, and release the call's reference to the raw bytes.
 
     Raises:
-        ProtocolError: it is none of its version.
+        ProtocolError: the bytes are not a valid request of this version.
     """
     body, call.body = call.body, memoryview(b"")
     body = check_lengths(schema.step, body)
@@ -492,7 +507,9 @@ def _decode(call: _Call, schema: Schema) -> Any:
 
 
 def _encode(correlation: int, schema: Schema, response: Any) -> Sequence[Buffer]:
-    """The frame of an answer. A handler may return its body as buffers."""
+    """Encode the response frame. A handler may have returned the body already encoded, as a list of
+    buffers.
+    """
     if response is None:
         return ()
     if isinstance(response, list):

@@ -1,16 +1,18 @@
 """Groups in which the coordinator assigns the partitions (KIP-848): ConsumerGroupHeartbeat and
 ConsumerGroupDescribe.
 
-raftlog's own consumers speak nearly the same protocol, so both kinds of members may share a group. A Kafka
-client differs in three things, which are translated here:
+raftlog's own consumers speak nearly the same protocol, so both kinds of members can share a group. A Kafka
+client differs in three ways, which this module translates:
 
-- It leaves out what has not changed since its last heartbeat. That is filled in from the group's state.
-- It does not number its assignments, but lists the partitions that it owns. It has carried an assignment out
-  when it owns no others. The list does not say which assignment the client knows. If an answer is lost,
-  it may therefore read a partition that it no longer has, until its next heartbeat. So it is with Kafka, too.
-- Its heartbeats do not wait for news. The coordinator tells it when to send the next one.
+- The client omits fields that have not changed since its last heartbeat. They are filled in from the group's
+  state.
+- The client does not number its assignments, but lists the partitions that it owns. It has completed an
+  assignment when it owns no partitions outside of it. The list does not say which assignment the client has
+  seen. If a response is lost, the client may therefore keep reading a revoked partition until its next
+  heartbeat. Kafka behaves the same way.
+- The client's heartbeats are not long polls. The coordinator tells it when to send the next one.
 
-It may also be a static member, whose partitions wait for it while it restarts.
+A Kafka client can also be a static member, whose partitions stay reserved while it restarts.
 """
 
 from __future__ import annotations
@@ -51,19 +53,25 @@ from raftlog.security.acls import Operation, Resource
 from raftlog.state.groups import Assignment, Member
 
 SESSION_TIMEOUT_MS: Final = 45_000
-"""Kafka's default of group.consumer.session.timeout.ms, which clients cannot choose."""
+"""The session timeout, which clients cannot choose. This is Kafka's default for
+group.consumer.session.timeout.ms.
+"""
 HEARTBEAT_MS: Final = 1_000
-"""Members hear of a rebalance with a heartbeat, so the interval is shorter than Kafka's of 5 s."""
+"""The heartbeat interval. Members learn of a rebalance from a heartbeat response, so it is shorter than
+Kafka's 5 s.
+"""
 REBALANCE_TIMEOUT_MS: Final = 300_000
 _MEMBERS_NAME_THEMSELVES: Final = 1
-"""From this version on, members choose their ids."""
+"""The first version of ConsumerGroupHeartbeat in which members generate their own ids."""
 _CLASSIC_MEMBER: Final = 0
 _CONSUMER_MEMBER: Final = 1
-"""Types of members, by the protocol that they speak."""
+"""The ``member_type`` values in ConsumerGroupDescribe, which say whether a member speaks the classic or the
+KIP-848 protocol.
+"""
 
 
 async def consumer_group_heartbeat(session: Session, request: Any) -> Any:
-    """A member joins, stays or leaves."""
+    """Handle a heartbeat with which a member joins, stays in or leaves its group."""
     session.check(Operation.READ, Resource.GROUP, request.group_id)
     for name in request.subscribed_topic_names or ():
         session.check(Operation.DESCRIBE, Resource.TOPIC, name)
@@ -90,7 +98,7 @@ async def consumer_group_heartbeat(session: Session, request: Any) -> Any:
 
 
 def _find_mistake(request: Any) -> str:
-    """What no group accepts; nothing if the request is valid."""
+    """Return the reason why the request is invalid for any group, or "" if it is valid."""
     epoch = request.member_epoch
     if epoch < LEAVE_STATIC_EPOCH + (request.instance_id is None):
         return f"member epoch {epoch} with instance id {request.instance_id!r}"
@@ -112,7 +120,9 @@ def _find_mistake(request: Any) -> str:
 async def _heartbeat(
     session: Session, replica: GroupReplica, request: Any, member_id: str
 ) -> tuple[GroupHeartbeatResponse, Assignment | None]:
-    """The coordinator's answer, and the assignment if the client needs to hear it."""
+    """Pass the heartbeat to the coordinator. Return its response, and the assignment if the client needs to
+    receive it.
+    """
     group_id = request.group_id
     known = replica.check_serving().groups.get(group_id)
     member = None if known is None else known.members.get(member_id)
@@ -137,7 +147,7 @@ async def _heartbeat(
 
     def done(answer: Any, error: RaftlogError | None) -> None:
         if answered.done():
-            return  # the client has gone
+            return  # The client has disconnected.
         if error is not None:
             answered.set_exception(error)
         else:
@@ -152,13 +162,17 @@ async def _heartbeat(
     is_subscribing = request.subscribed_topic_names is not None or expression is not None
     is_complete = request.topic_partitions is not None and is_subscribing
     if answer.assigned is None and member is not None and is_complete:
-        return answer, member.assigned  # the client starts anew, or has missed an answer
+        # A full heartbeat means that the client has restarted or missed a response.
+        return answer, member.assigned
     return answer, None if request.member_epoch < 0 else answer.assigned
 
 
 def _subscription(session: Session, member: Member | None, request: Any) -> tuple[str, ...]:
-    """The member's topics: names and patterns. What the client leaves out is unchanged. Patterns stand for
-    topics that the client may see."""
+    """Return the topic names and patterns that the member subscribes to.
+
+    Fields that the client omits keep their previous values. Patterns match only topics that the client may
+    describe.
+    """
     before = () if member is None else member.topics
     names = request.subscribed_topic_names
     if names is None:
@@ -193,7 +207,7 @@ def _owned_partitions(request: Any) -> OwnedPartitions:
 
 def _heartbeat_error(error: RaftlogError) -> ErrorCode:
     if isinstance(error, GroupNotEmpty):
-        return ErrorCode.group_id_not_found  # its members are classic, and stay it
+        return ErrorCode.group_id_not_found  # The group has classic members and cannot be converted.
     if isinstance(error, InvalidPattern):
         return ErrorCode.invalid_regular_expression
     if isinstance(error, ConfigError):
@@ -214,7 +228,7 @@ def _rows(assignment: Assignment) -> list[dict[str, Any]]:
 
 
 async def consumer_group_describe(session: Session, request: Any) -> Any:
-    """Describe groups that are not classic, also those of raftlog's own consumers."""
+    """Describe non-classic groups, including the groups of raftlog's own consumers."""
 
     async def describe(group_id: str) -> dict[str, Any]:
         try:

@@ -1,4 +1,6 @@
-"""Sends changes of topics on to the metadata group's leader, whichever broker a client has asked."""
+"""Forwards metadata changes to the leader of the metadata group, from whichever broker received the
+request.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ from raftlog.state.metadata_commands import Command
 R = TypeVar("R", bound=Struct)
 
 CHANGE_TIMEOUT_S: Final = 30.0
-"""The longest that a change may take, whatever the client allows."""
+"""The maximum time that a metadata change may take, even if the client allows more."""
 _LEADERS_TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 0.05
 
@@ -37,19 +39,19 @@ async def change_metadata(
     timeout: float,
     done_before: type[RaftlogError] | None = None,
 ) -> R | None:
-    """Have the metadata group's leader carry out a request, and wait until this broker knows the result.
+    """Send a request to the metadata group's leader, and wait until this broker has applied the result.
 
     Args:
-        session: the client's.
-        request: what to do.
-        timeout: seconds.
-        done_before: the error by which a repeated request is told that it was carried out before.
+        session: the client's session.
+        request: the change to make.
+        timeout: the client's timeout, in seconds.
+        done_before: the error class which, when raised by a retry, means that an earlier attempt succeeded.
 
     Returns:
-        The answer; None if it was lost, and the request carried out.
+        The response, or None if the request succeeded but its response was lost.
 
     Raises:
-        RaftlogError: the request was refused, or the error of the last attempt.
+        RaftlogError: the request was rejected, or the last attempt failed.
     """
     router, loop = session.router, asyncio.get_running_loop()
     deadline = loop.time() + min(max(timeout, 1.0), CHANGE_TIMEOUT_S)
@@ -60,7 +62,7 @@ async def change_metadata(
             raise
         await asyncio.sleep(_RETRY_S)
         repeated: Any = request
-        if isinstance(request, CreateTopicRequest):  # it may be there by the attempt before
+        if isinstance(request, CreateTopicRequest):  # The previous attempt may have created the topic.
             repeated = msgspec.structs.replace(request, exist_ok=True)
         try:
             answer = await router.ask(
@@ -75,10 +77,10 @@ async def change_metadata(
 
 
 async def apply_command(session: Session, command: Command) -> None:
-    """Have the metadata group apply a command that may be repeated, and wait until this broker knows it.
+    """Submit an idempotent command to the metadata group, and wait until this broker has applied it.
 
     Raises:
-        RaftlogError: the command was refused, or the error of the last attempt.
+        RaftlogError: the command was rejected, or the last attempt failed.
     """
     deadline = asyncio.get_running_loop().time() + CHANGE_TIMEOUT_S
     version = await session.metadata.call(command, within=CHANGE_TIMEOUT_S)
@@ -86,7 +88,9 @@ async def apply_command(session: Session, command: Command) -> None:
 
 
 async def _until_known(session: Session, version: int, deadline: float) -> None:
-    """Wait until this broker has applied the metadata up to this index, at most until that loop time."""
+    """Wait until this broker has applied the metadata log up to index ``version``. Raise RequestTimeout at
+    loop time ``deadline``.
+    """
     loop = asyncio.get_running_loop()
     while session.image.applied_index < version:
         if loop.time() >= deadline:
@@ -95,8 +99,9 @@ async def _until_known(session: Session, version: int, deadline: float) -> None:
 
 
 def check_collision(session: Session, name: str) -> None:
-    """Raise InvalidTopic if a topic's name differs from that of another one only in "." and "_": tools that
-    keep metrics of both would mix them."""
+    """Raise InvalidTopic if ``name`` differs from an existing topic's name only in "." and "_". Metrics tools
+    would confuse the two topics.
+    """
     written = name.replace(".", "_")
     if "_" in written:
         for each in session.image.topics:
@@ -107,8 +112,10 @@ def check_collision(session: Session, name: str) -> None:
 
 
 async def wait_for_leaders(session: Session, name: str, timeout: float) -> None:
-    """Wait until all partitions of a new topic have leaders that serve, or the time is over. Clients use the
-    topic at once, and some do not ask again when a broker refuses."""
+    """Wait until every partition of a new topic has a leader that serves requests, or until the timeout.
+
+    Clients use a new topic immediately, and some do not retry if a broker rejects their first request.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + min(timeout, _LEADERS_TIMEOUT_S)
     topic = session.image.topics.get(name)

@@ -1,7 +1,7 @@
-"""FindCoordinator, and what the handlers of requests to a group's coordinator have in common.
+"""FindCoordinator, and helpers shared by the handlers of coordinator requests.
 
-The coordinator of a group, or of a transactional id, is the leader of the partition of an internal topic to
-which its name hashes. Clients ask any broker for the coordinator, and then send it their requests directly.
+A group id or transactional id hashes to a partition of an internal topic, and that partition's leader is its
+coordinator. Clients ask any broker for the coordinator, and then send their requests directly to it.
 """
 
 from __future__ import annotations
@@ -35,14 +35,20 @@ from raftlog.security.acls import Operation, Resource
 from raftlog.state.transactions import Target
 
 _KINDS: Final = {0: (Resource.GROUP, GROUPS_TOPIC), 1: (Resource.TRANSACTIONAL_ID, TRANSACTIONS_TOPIC)}
-"""Kind of name in a FindCoordinator request -> what it names, and the topic of the coordinators."""
+"""Maps the key type in a FindCoordinator request to its ACL resource type and the coordinators' internal
+topic.
+"""
 _ATTEMPTS: Final = 50
 _INTERVAL_S: Final = 0.02
-"""How often, and at which interval, it is looked for a coordinator that is being elected."""
+"""While a coordinator is being elected, FindCoordinator checks for it up to ``_ATTEMPTS`` times, at this
+interval.
+"""
 
 
 async def find_coordinator(session: Session, request: Any) -> Any:
-    """Say which broker coordinates a group or transactional id. Since version 4 a request names several."""
+    """Return the broker that coordinates a group or transactional id. From version 4, a request may name
+    several.
+    """
     kind = getattr(request, "key_type", 0)
     names = getattr(request, "coordinator_keys", None)
     if names is None:
@@ -69,7 +75,7 @@ async def _find(session: Session, kind: int, name: str) -> dict[str, Any]:
             if address is not None:
                 return {"node_id": known[1], "host": address[0], "port": address[1]}
         await asyncio.sleep(_INTERVAL_S)
-    return _failure(ErrorCode.coordinator_not_available, "it is being elected")  # the client asks again
+    return _failure(ErrorCode.coordinator_not_available, "it is being elected")  # The client retries.
 
 
 def _failure(code: ErrorCode, message: str) -> dict[str, Any]:
@@ -77,10 +83,11 @@ def _failure(code: ErrorCode, message: str) -> dict[str, Any]:
 
 
 def find_group(session: Session, group_id: str) -> GroupReplica:
-    """This broker's replica of the partition that a group belongs to. Only its leader serves requests.
+    """Return this broker's replica of the internal partition that holds a group. The replica serves requests
+    only if it is the leader.
 
     Raises:
-        NotLeader: another broker is the coordinator.
+        NotLeader: this broker has no such replica, so another broker is the coordinator.
     """
     topic = session.image.topics.get(GROUPS_TOPIC)
     if topic is not None:
@@ -92,10 +99,10 @@ def find_group(session: Session, group_id: str) -> GroupReplica:
 
 
 def find_transactions(session: Session, transactional_id: str) -> Target:
-    """The partition of ``__transactions`` that a transactional id belongs to.
+    """Return the partition of ``__transactions`` that holds a transactional id.
 
     Raises:
-        NotLeader: this broker does not know it yet.
+        NotLeader: the topic is not in this broker's metadata yet.
     """
     topic = session.image.topics.get(TRANSACTIONS_TOPIC)
     if topic is None:
@@ -104,28 +111,31 @@ def find_transactions(session: Session, transactional_id: str) -> Target:
 
 
 _ENDS_WITH_ITS_TRANSACTION: Final = frozenset({"", "kafka-python"})
-"""Names of software whose producers cannot go on after somebody else has aborted their transaction. aiokafka
-and KafkaJS say none."""
+"""The client software names whose producers cannot recover when their transaction is aborted externally. The
+empty name covers aiokafka and KafkaJS, which send no name.
+"""
 
 
 def goes_on(session: Session) -> bool:
-    """Whether this client's producer can ask for a new epoch after its transaction was aborted (KIP-360)."""
+    """Return whether this client's producer can request a new epoch after its transaction was aborted
+    (KIP-360).
+    """
     return session.software.partition(" ")[0] not in _ENDS_WITH_ITS_TRANSACTION
 
 
 def transaction_error(
     session: Session, error: RaftlogError, version: int, *, names_fenced: int = 2, names_abortable: int = 4
 ) -> ErrorCode:
-    """The code for an error of a transaction's coordinator.
+    """Return the Kafka error code for an error from a transaction coordinator.
 
     Args:
-        session: of the client that asked.
-        error: what it answered.
-        version: of the request.
-        names_fenced: the first version that knows PRODUCER_FENCED.
-        names_abortable: the first version that knows TRANSACTION_ABORTABLE (KIP-890).
+        session: the client's session.
+        error: the coordinator's error.
+        version: the version of the request.
+        names_fenced: the first version of the request that supports PRODUCER_FENCED.
+        names_abortable: the first version of the request that supports TRANSACTION_ABORTABLE (KIP-890).
     """
-    is_abort = isinstance(error, TransactionAborted)  # by somebody else than its producer
+    is_abort = isinstance(error, TransactionAborted)  # The abort did not come from the producer itself.
     if is_abort and version >= names_abortable:
         return ErrorCode.transaction_abortable
     if is_abort and goes_on(session):
@@ -133,14 +143,14 @@ def transaction_error(
     if is_abort or isinstance(error, ProducerFenced):
         return ErrorCode.producer_fenced if version >= names_fenced else ErrorCode.invalid_producer_epoch
     if isinstance(error, InvalidTopic):
-        return ErrorCode.topic_authorization_failed  # it is internal
+        return ErrorCode.topic_authorization_failed  # The topic is internal.
     if isinstance(error, StorageFull | StorageFailed):
-        return ErrorCode.coordinator_not_available  # clients take other codes for final
+        return ErrorCode.coordinator_not_available  # Clients treat other codes as fatal.
     return error_code(error, coordinator=True)
 
 
 def group_error(error: RaftlogError) -> ErrorCode:
-    """The code for an error of a group's coordinator."""
+    """Return the Kafka error code for an error from a group coordinator."""
     if isinstance(error, GroupRefusal):
         return ErrorCode[error.reason]
     if isinstance(error, ConfigError):
@@ -148,13 +158,13 @@ def group_error(error: RaftlogError) -> ErrorCode:
     if isinstance(error, StaleMember) and error.member_epoch != LEAVE_EPOCH:
         return ErrorCode.stale_member_epoch
     if isinstance(error, StorageFull | StorageFailed):
-        return ErrorCode.coordinator_not_available  # clients take other codes for final
+        return ErrorCode.coordinator_not_available  # Clients treat other codes as fatal.
     return error_code(error, coordinator=True)
 
 
 @contextmanager
 def cancelled_when_gone(session: Session) -> Iterator[None]:
-    """Cancel this task when the client goes away, for a request that may wait long."""
+    """Cancel the current task if the client disconnects. Use this around a long wait."""
     task = asyncio.current_task()
     assert task is not None, "handlers run in tasks"
 

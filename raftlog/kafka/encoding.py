@@ -1,7 +1,8 @@
-"""Writes the responses with records by hand: ``kio`` takes a hundred microseconds for one, and copies them.
+"""Helpers for encoding responses by hand. ``kio`` takes about 100 microseconds per response, and copies the
+records.
 
-From some version on, each message is *flexible* (KIP-482): lengths are unsigned varints, one higher so that 0
-is null, and each structure ends with tagged fields, of which 0 says that there are none.
+Newer versions of each message are *flexible* (KIP-482). Their lengths are unsigned varints, increased by one
+so that 0 means null, and each structure ends with a count of tagged fields, which is 0 if there are none.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ _SHORT: Final = tuple(bytes((size,)) for size in range(0x80))
 
 
 def length(size: int, is_flexible: bool) -> bytes:
-    """The length of an array, or of bytes."""
+    """Encode the length of an array or a byte string."""
     if not is_flexible:
         return I32.pack(size)
     size += 1
@@ -33,7 +34,7 @@ def length(size: int, is_flexible: bool) -> bytes:
 
 
 def text(value: str | None, is_flexible: bool) -> bytes:
-    """A string; null without a value."""
+    """Encode a string, or null if ``value`` is None."""
     if value is None:
         return b"\0" if is_flexible else b"\xff\xff"
     encoded = value.encode()
@@ -42,7 +43,7 @@ def text(value: str | None, is_flexible: bool) -> bytes:
 
 @lru_cache(maxsize=4096)
 def topic_key(name: str | None, topic_id: UUID | None, is_flexible: bool) -> bytes:
-    """What names a topic in a response: its name, or in newer versions its id."""
+    """Encode the field that identifies a topic in a response: its name, or its id in newer versions."""
     if name is not None:
         return text(name, is_flexible)
     return bytes(16) if topic_id is None else topic_id.bytes

@@ -1,8 +1,7 @@
-"""Kafka's messages: their schemas, and how a handler makes a response for whatever version was asked.
+"""Loads the schemas of Kafka's messages, and builds responses in whichever version the client requested.
 
-``kio`` has one class for each version of each message. Versions differ in their fields, so a handler names
-all fields that the newest version has, and :func:`response_to` leaves out those that the requested one
-lacks.
+``kio`` has one class for each version of each message. Versions differ in their fields, so a handler passes
+all fields of the newest version, and :func:`response_to` omits those that the requested version lacks.
 """
 
 from __future__ import annotations
@@ -30,20 +29,20 @@ from kio.static.constants import EntityType
 from raftlog.kafka.lengths import Step, step_over
 
 API_KEYS: Final[Mapping[str, int]] = {name: key for key, name in api_key_map.items()}
-"""Name of a request, as in kio's schemas (``list_offsets``) -> its number."""
+"""Maps a request's name in kio's schemas (such as ``list_offsets``) to its API key."""
 
 
 @dataclass(frozen=True, slots=True)
 class Schema:
-    """How one version of a request and of its response are encoded.
+    """The decoder for one version of a request, and the encoder for its response.
 
     Args:
-        read: returns the request that begins at an offset of a buffer, and its size. The lengths in it must
-            have been checked.
-        step: for that check.
+        read: decodes the request at an offset of a buffer, and returns it with its size. The lengths in the
+            request must have been validated first.
+        step: the function that ``check_lengths`` uses to validate those lengths.
         write: encodes a response.
-        has_request_tags: whether the request's header ends with tagged fields.
-        has_response_tags: the same of the response's header.
+        has_request_tags: whether the request header ends with tagged fields.
+        has_response_tags: whether the response header ends with tagged fields.
     """
 
     read: Callable[[Any, int], tuple[Any, int]]
@@ -55,7 +54,7 @@ class Schema:
 
 @cache
 def load_schema(api_key: int, version: int) -> Schema:
-    """The schema of one version. To load it takes up to 0.1 s when it is first needed."""
+    """Return the schema for one version of a request. The first call for a version takes up to 0.1 s."""
     request: Any = load_request_schema(api_key, version)
     response: Any = load_response_schema(api_key, version)
     return Schema(
@@ -68,7 +67,7 @@ def load_schema(api_key: int, version: int) -> Schema:
 
 
 def load_field_names(api_key: int, version: int) -> None:
-    """Load what :func:`response_to` may need for this version: the names of all fields in any version."""
+    """Preload the field names of all versions of a response, which :func:`response_to` may need."""
     classes = [load_response_schema(api_key, version)]
     for cls in classes:
         _names_in_all_versions(cls)
@@ -76,20 +75,22 @@ def load_field_names(api_key: int, version: int) -> None:
 
 
 def response_to(request: Any, **values: Any) -> Any:
-    """Make the response to ``request`` in its version.
+    """Build the response to ``request``, in the request's version.
 
-    Nested entities are given as dicts, and arrays as any iterable of these. Fields that this version lacks
-    are left out. Fields that are not given are zero, empty or null.
+    Pass nested entities as dicts, and arrays as any iterable. Fields that this version lacks are omitted.
+    Fields that are not passed default to zero, empty or null.
 
     Raises:
-        TypeError: no version has a field of that name.
+        TypeError: a field name does not exist in any version.
     """
     return make_entity(load_response_from_request(type(request)), values)
 
 
 def make_entity(cls: Any, values: Mapping[str, Any], *, strict: bool = True) -> Any:
-    """Make an entity of any class, as :func:`response_to` does for responses. Without ``strict``, all fields
-    that this version lacks are left out, also such as no version has."""
+    """Build a ``kio`` entity of any class, as :func:`response_to` does for responses.
+
+    If ``strict`` is False, field names that exist in no version are ignored instead of raising TypeError.
+    """
     given: dict[str, Any] = {}
     for field in _fields(cls):
         value = values.get(field.name, field.default)
@@ -113,10 +114,10 @@ class _Field:
     name: str
     default: Any
     entity: Any
-    """The class of the nested entity, or of an array's elements; None if this is a plain value."""
+    """The class of the nested entity or of an array's elements, or None for a plain value."""
     is_array: bool
     is_optional: bool
-    """Whether it may be null."""
+    """Whether the field may be null."""
 
 
 def _nested(cls: Any, value: Any, strict: bool) -> Any:
@@ -124,8 +125,10 @@ def _nested(cls: Any, value: Any, strict: bool) -> Any:
 
 
 def find_null(entity: Any) -> str | None:
-    """The name of a field that is null and must not be. ``kio`` decodes arrays that are null, whatever their
-    schema says."""
+    """Return the name of a non-nullable field that is null, or None if there is none.
+
+    ``kio`` decodes null arrays even where the schema forbids them.
+    """
     cls: Any = type(entity)
     for field in _fields(cls):
         value = getattr(entity, field.name)
@@ -172,8 +175,9 @@ def _zero(kind: Any) -> Any:
 
 @cache
 def _names_in_all_versions(cls: Any) -> frozenset[str]:
-    """Names of all fields that any version of this entity has. It is needed once for each class, and loads
-    all versions of the message."""
+    """Return the names of the fields that any version of this entity has. The first call for a class loads
+    all versions of the message.
+    """
     names: set[str] = set()
     message = api_key_map[cls.__api_key__]
     is_request = cls.__module__.endswith(".request")

@@ -1,4 +1,4 @@
-"""Which of Kafka's error codes stands for which error of raftlog."""
+"""Maps raftlog's errors to Kafka's error codes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CODES: Final[dict[type[BaseException], ErrorCode]] = {
     errors.ConnectionLost: ErrorCode.leader_not_available,
     errors.RequestTimeout: ErrorCode.request_timed_out,
     errors.NotLeader: ErrorCode.not_leader_or_follower,
-    # From NOT_LEADER_OR_FOLLOWER librdkafka concludes that nothing was written.
+    # Not NOT_LEADER_OR_FOLLOWER, from which librdkafka would conclude that nothing was written.
     errors.LeadershipLost: ErrorCode.not_enough_replicas_after_append,
     errors.UnknownReplica: ErrorCode.not_leader_or_follower,
     errors.Busy: ErrorCode.not_enough_replicas,
@@ -57,7 +57,9 @@ CODES: Final[dict[type[BaseException], ErrorCode]] = {
     errors.UnknownUser: ErrorCode.resource_not_found,
     errors.UserExists: ErrorCode.duplicate_resource,
 }
-"""An error whose class is missing has the code of its nearest base class."""
+"""Maps error classes to Kafka error codes. A class that is not listed uses the code of its nearest base
+class.
+"""
 
 COORDINATOR_CODES: Final[dict[type[BaseException], ErrorCode]] = {
     errors.Busy: ErrorCode.coordinator_load_in_progress,
@@ -67,22 +69,25 @@ COORDINATOR_CODES: Final[dict[type[BaseException], ErrorCode]] = {
     errors.RequestTimeout: ErrorCode.coordinator_not_available,
     errors.UnknownReplica: ErrorCode.not_coordinator,
 }
-"""What differs where a coordinator of groups or transactions answers."""
+"""The codes that override ``CODES`` in responses from a group or transaction coordinator."""
 
 _DENIED: Final = {
     Resource.TOPIC.name: ErrorCode.topic_authorization_failed,
     Resource.GROUP.name: ErrorCode.group_authorization_failed,
     Resource.TRANSACTIONAL_ID.name: ErrorCode.transactional_id_authorization_failed,
 }
-"""Resource of a PermissionDenied -> its code; CLUSTER_AUTHORIZATION_FAILED for all others."""
+"""Maps the resource type of a PermissionDenied to its code. Other resource types get
+CLUSTER_AUTHORIZATION_FAILED.
+"""
 
 
 def error_code(error: BaseException, *, coordinator: bool = False) -> ErrorCode:
-    """The code for an error.
+    """Return the Kafka error code for an exception.
 
     Args:
-        error: any exception. One that is no error of raftlog is UNKNOWN_SERVER_ERROR.
-        coordinator: whether a coordinator of groups or transactions answers, and not a partition's leader.
+        error: any exception. An exception without a mapping gets UNKNOWN_SERVER_ERROR.
+        coordinator: whether the response comes from a group or transaction coordinator instead of a partition
+            leader.
     """
     if isinstance(error, errors.PermissionDenied):
         return _DENIED.get(error.resource, ErrorCode.cluster_authorization_failed)
@@ -95,11 +100,11 @@ def error_code(error: BaseException, *, coordinator: bool = False) -> ErrorCode:
 
 
 def refuse(request: Any, error: errors.RaftlogError) -> Any:
-    """The response that says that a whole request failed.
+    """Return a response that reports ``error`` for the whole request.
 
     Raises:
-        RaftlogError: this response has errors only of single topics, partitions or groups, which its handler
-            has to fill in. The connection closes.
+        RaftlogError: the response has no top-level error code, only codes per topic, partition or group,
+            which the handler should have filled in. The connection is then closed.
     """
     names = {field.name for field in fields(load_response_from_request(type(request)))}
     if "error_code" not in names:

@@ -1,4 +1,6 @@
-"""Offsets of groups: OffsetCommit, OffsetFetch and OffsetDelete."""
+"""Handlers for the committed offsets of groups: OffsetCommit, TxnOffsetCommit, OffsetFetch and
+OffsetDelete.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +35,13 @@ from raftlog.state.groups import Key, Offset
 from raftlog.state.transactions import Identity
 
 _ENLISTS_GROUPS: Final = 5
-"""From this version of TxnOffsetCommit on, the broker adds the group to the transaction (KIP-890)."""
+"""The first version of TxnOffsetCommit in which the broker adds the group to the transaction (KIP-890)."""
 _ABORTABLE: Final = 4
-"""The first version of TxnOffsetCommit that knows TRANSACTION_ABORTABLE."""
+"""The first version of TxnOffsetCommit that supports TRANSACTION_ABORTABLE."""
 
 
 async def offset_commit(session: Session, request: Any) -> Any:
-    """Commit offsets, as a member or, while the group has none, without being one."""
+    """Commit offsets for a group. The client must be a member, unless the group is empty."""
     generation = request.generation_id_or_member_epoch
 
     async def commit(group: GroupReplica, name: MemberName, offsets: Sequence[GroupOffset]) -> None:
@@ -51,7 +53,7 @@ async def offset_commit(session: Session, request: Any) -> Any:
 
 
 async def txn_offset_commit(session: Session, request: Any) -> Any:
-    """Add offsets to a transaction: they are committed when it commits."""
+    """Add offsets to a transaction. They take effect when the transaction commits."""
     version, generation = request.__version__, getattr(request, "generation_id", LEAVE_EPOCH)
     transaction = KafkaTransaction(request.transactional_id, version < _ENLISTS_GROUPS)
     identity = Identity(request.producer_id, request.producer_epoch)
@@ -62,11 +64,13 @@ async def txn_offset_commit(session: Session, request: Any) -> Any:
 
     def code_of(error: RaftlogError) -> ErrorCode:
         if isinstance(error, TransactionAborted) and version < _ABORTABLE:
-            return ErrorCode.illegal_generation  # the only code after which every client may abort and go on
+            # This is the only code after which every client can abort and continue.
+            return ErrorCode.illegal_generation
         if isinstance(error, TransactionAborted):
             return ErrorCode.transaction_abortable
         if isinstance(error, ConcurrentTransactions):
-            return ErrorCode.coordinator_load_in_progress  # not every client repeats after its own code
+            # Not every client retries after CONCURRENT_TRANSACTIONS.
+            return ErrorCode.coordinator_load_in_progress
         return group_error(error)
 
     refusal = session.refusal(
@@ -82,7 +86,9 @@ async def _commit(
     commit: Callable[[GroupReplica, MemberName, Sequence[GroupOffset]], Awaitable[None]],
     code_of: Callable[[RaftlogError], ErrorCode],
 ) -> Any:
-    """Commit the valid offsets of a request, unless there is a ``refusal`` of all, and answer for each."""
+    """Commit the request's valid offsets, and return a response with a code for each partition. If
+    ``refusal`` is set, all partitions fail with it.
+    """
     offsets = list[GroupOffset]()
     in_transaction = hasattr(request, "transactional_id")
     rows: list[tuple[Any, list[dict[str, Any]]]] = []
@@ -114,7 +120,9 @@ async def _commit(
 
 
 def _read_offset(session: Session, topic: Any, row: Any, *, in_transaction: bool) -> GroupOffset | ErrorCode:
-    """The offset in a row of an OffsetCommit request, or what is wrong with it."""
+    """Return the offset in one partition entry of an OffsetCommit request, or an error code if the entry is
+    invalid.
+    """
     try:
         topic_id = find_topic_id(session, topic)
     except RaftlogError as error:
@@ -122,7 +130,8 @@ def _read_offset(session: Session, topic: Any, row: Any, *, in_transaction: bool
     found = session.image.topic_by_id(topic_id)
     if found is None or not 0 <= row.partition_index < len(found.partitions):
         return ErrorCode.unknown_topic_or_partition
-    if row.committed_offset < 0 and in_transaction:  # elsewhere it says that there is none
+    # Outside a transaction, a negative offset means "no offset".
+    if row.committed_offset < 0 and in_transaction:
         return ErrorCode.offset_out_of_range
     metadata = row.committed_metadata or ""
     if len(metadata) > OFFSET_METADATA_MAX:
@@ -132,7 +141,7 @@ def _read_offset(session: Session, topic: Any, row: Any, *, in_transaction: bool
 
 
 async def offset_fetch(session: Session, request: Any) -> Any:
-    """Committed offsets. Since version 8 a request may name several groups."""
+    """Return committed offsets. From version 8, a request may name several groups."""
     require_stable = getattr(request, "require_stable", False)
     groups, seen = getattr(request, "groups", None), set[Any]()
     if groups is None:
@@ -160,13 +169,14 @@ async def _fetch(
     by_id: bool = False,
     member: tuple[str | None, int] = (None, -1),
 ) -> dict[str, Any]:
-    """The row of a group.
+    """Return the OffsetFetch response entry for one group.
 
     Args:
-        topics: None for all of which the group has offsets, and that the client may see.
-        seen: what the request has named before, and gets no second answer for.
-        by_id: whether to name those by their ids.
-        member: (id, epoch) of the member that asks, if it is one.
+        topics: the requested topics, or None for all topics that the group has offsets for and the client may
+            describe.
+        seen: the groups and partitions that the request has already named. Duplicates are not answered again.
+        by_id: whether to identify topics by id instead of by name when ``topics`` is None.
+        member: the (id, epoch) of the requesting member, if the client is a member.
     """
     known: Mapping[Key, Offset] = {}
     unstable: set[Key] = set()
@@ -223,7 +233,7 @@ def _all_topics(
     rows = []
     for topic_id, partitions in found.items():
         topic = session.image.topic_by_id(topic_id)
-        if topic is None:  # it was deleted
+        if topic is None:  # The topic was deleted.
             continue
         if session.allows(Operation.DESCRIBE, Resource.TOPIC, topic.name):
             name = {"topic_id": UUID(bytes=topic_id)} if by_id else {"name": topic.name}
@@ -232,8 +242,9 @@ def _all_topics(
 
 
 def _check_member(replica: GroupReplica, group_id: str, member_id: str | None, epoch: int) -> None:
-    """Raise StaleMember if somebody asks as a member of a group that is not classic, and is none of this
-    epoch."""
+    """Raise StaleMember if the request claims to come from a member of a non-classic group, but the member id
+    or epoch does not match.
+    """
     group = replica.machine.groups.get(group_id)
     if member_id is not None and epoch >= 0 and group is not None and group.assignor:
         check_epoch(replica.machine, group_id, member_id, epoch)
@@ -267,7 +278,7 @@ async def offset_delete(session: Session, request: Any) -> Any:
 
 
 def _names(topic: Any) -> dict[str, Any]:
-    """How a request names a topic: by its name, or in newer versions by its id."""
+    """Return the fields by which a request identifies a topic: its name, or its id in newer versions."""
     return {field: getattr(topic, field) for field in ("name", "topic_id") if hasattr(topic, field)}
 
 

@@ -1,4 +1,4 @@
-"""The settings of share groups, which belong to the group and not to its members (KIP-932, KIP-1240)."""
+"""The settings of share groups, which are set per group instead of per member (KIP-932, KIP-1240)."""
 
 from __future__ import annotations
 
@@ -20,13 +20,17 @@ _ATTEMPTS: Final = "share.delivery.count.limit"
 _LOCKS: Final = "share.partition.max.record.locks"
 _RENEWS: Final = "share.renew.acknowledge.enable"
 _LEVELS: Final = dict.fromkeys((_ATTEMPTS, _LOCKS, _RENEWS), 7)
-"""Below these feature levels some brokers would ignore them."""
+"""The minimum feature level of each of these settings. At a lower level, some brokers would ignore the
+setting.
+"""
 LOCKS_MAX: Final = 4_000
 _DEAD_LETTERS: Final = "errors.deadletterqueue.topic.name"
 _COPIES_DEAD: Final = "errors.deadletterqueue.copy.record.enable"
 _DEAD_LETTERS_BEGIN: Final = "dlq."
 _SET_BY: Final = {name: f"{name}.set.by" for name in (_DEAD_LETTERS, _COPIES_DEAD)}
-"""Under these names the metadata have who has given those settings: "HOST PRINCIPAL". No client sees them."""
+"""The hidden metadata keys that record who set each dead-letter setting, as "HOST PRINCIPAL". Clients never
+see them.
+"""
 VALUE_CHARS_MAX: Final = 249
 _BOOLEANS: Final = "false", "true"
 _SWITCHES: Final = {_RENEWS: "true", _COPIES_DEAD: "false"}
@@ -50,7 +54,7 @@ RANGES: Final = {
     _ATTEMPTS: _Range(5, 2, 10),
     _LOCKS: _Range(2_000, 100, LOCKS_MAX),
 }
-"""As Kafka's brokers limit them by default."""
+"""The default, minimum and maximum of each numeric setting. The limits match Kafka's broker defaults."""
 DEFAULTS: Final[Mapping[str, str]] = {
     _OFFSET_RESET: LATEST,
     _ISOLATION: _COMMITTED,
@@ -71,26 +75,27 @@ MEANINGS: Final[Mapping[str, str]] = {
     _DEAD_LETTERS: "The topic of dead letters, for records that are rejected or given out for the last time.",
     _COPIES_DEAD: "Whether dead letters have the key, value and headers of their records.",
 }
-"""What they do, for clients that show it."""
+"""The description of each setting, which DescribeConfigs returns as its documentation."""
 
 
 class GroupSettings:
-    """The settings of one group.
+    """The effective settings of one share group.
 
     Args:
-        given: those that are set explicitly.
+        given: the settings that were set explicitly.
 
     Attributes:
-        lock_ms: how long a member has a record.
-        session_ms: how long it may be silent.
-        heartbeat_ms: how often it should be heard.
-        attempts_max: how often a record is given out.
-        locks_max: how many records of a partition the members may have.
-        renews: whether they may renew locks.
-        offset_reset: where the group begins: EARLIEST, LATEST, or BY_DURATION with a duration.
-        dead_letters: the topic of dead letters; empty: there are none.
-        copies_dead: whether these have the record.
-        setters: the users who have asked for these two, unless they might do everything.
+        lock_ms: how long a member holds the lock on a record.
+        session_ms: how long a member may go without a heartbeat.
+        heartbeat_ms: how often members should send heartbeats.
+        attempts_max: the maximum number of times that a record is delivered.
+        locks_max: the maximum number of records per partition that the members may hold.
+        renews: whether members may renew locks.
+        offset_reset: where the group starts: EARLIEST, LATEST, or BY_DURATION followed by a duration.
+        dead_letters: the dead-letter topic, or "" if there is none.
+        copies_dead: whether dead letters include the original record.
+        setters: the users who set the two dead-letter settings, except for users with unrestricted
+            permissions.
     """
 
     __slots__ = (
@@ -122,12 +127,15 @@ class GroupSettings:
 
     @property
     def ago_ms(self) -> int:
-        """For BY_DURATION, how long ago the group begins."""
+        """With BY_DURATION, how far in the past the group starts reading."""
         return _parse_duration(self.offset_reset.removeprefix(BY_DURATION)) // timedelta(milliseconds=1)
 
 
 def note_setter(changes: Mapping[str, str | None], setter: Client | None) -> dict[str, str | None]:
-    """The changes as they are stored: with who has asked for dead letters. None: nobody has to know."""
+    """Return the changes to store, with hidden entries that record who changed the dead-letter settings.
+
+    ``setter`` is None if the user has unrestricted permissions, and so need not be recorded.
+    """
     who = None if setter is None else f"{setter.host} {setter.principal}"
     noted = {
         _SET_BY[name]: None if value in (None, DEFAULTS[name]) else who
@@ -138,7 +146,7 @@ def note_setter(changes: Mapping[str, str | None], setter: Client | None) -> dic
 
 
 def check_setting(name: str, value: str) -> None:
-    """Raise ConfigError if a group cannot have this setting."""
+    """Raise ConfigError if the name or the value is not valid for a share group setting."""
     if len(value) > VALUE_CHARS_MAX:
         raise ConfigError(f"a setting of a group has at most {VALUE_CHARS_MAX} characters")
     if name in RANGES:
@@ -163,7 +171,7 @@ def check_setting(name: str, value: str) -> None:
 
 
 def check_levels(changes: Mapping[str, str | None], level: int) -> None:
-    """Raise NeedsUpgrade if one of these settings cannot be given at this feature level."""
+    """Raise NeedsUpgrade if one of the changed settings requires a higher feature level than ``level``."""
     for name, value in changes.items():
         needed = _LEVELS.get(name, 0)
         if value not in (None, DEFAULTS[name]) and level < needed:
@@ -172,7 +180,7 @@ def check_levels(changes: Mapping[str, str | None], level: int) -> None:
 
 
 def setting_rows(given: Mapping[str, str]) -> Iterator[tuple[str, str, str, str]]:
-    """(name, value, default, kind) of each setting."""
+    """Yield (name, value, default, type) for each share group setting."""
     for name, default in DEFAULTS.items():
         kind = "int" if name in RANGES else "boolean" if name in _SWITCHES else "string"
         yield name, given.get(name, default), default, kind

@@ -1,5 +1,6 @@
-"""Classic groups: JoinGroup, SyncGroup, Heartbeat and LeaveGroup. Also the requests of tools, which list,
-describe and delete groups."""
+"""Handlers for classic groups (JoinGroup, SyncGroup, Heartbeat and LeaveGroup), and for the admin requests
+that list, describe and delete groups.
+"""
 
 from __future__ import annotations
 
@@ -39,11 +40,13 @@ from raftlog.state.groups import Group
 logger = logging.getLogger("raftlog.kafka")
 
 CLASSIC, CONSUMER = "classic", "consumer"
-"""The types of groups: assigned by a member, and by the coordinator (KIP-848)."""
+"""Kafka's group types. A member assigns the partitions in a classic group, and the coordinator does in a
+consumer group (KIP-848).
+"""
 
 
 async def join_group(session: Session, request: Any) -> Any:
-    """Answered when all members of the group have joined."""
+    """Join a classic group. The response is sent when all members have joined."""
     session_timeout_ms = _milliseconds(request.session_timeout)
     rebalance_timeout_ms = _milliseconds(getattr(request, "rebalance_timeout", None))
     joining = JoinRequest(
@@ -63,7 +66,7 @@ async def join_group(session: Session, request: Any) -> Any:
         with cancelled_when_gone(session):
             joined = await group.classic.join(joining)
     except RaftlogError as error:
-        if isinstance(error, NeedsUpgrade):  # the answer has no room for the reason
+        if isinstance(error, NeedsUpgrade):  # The response has no field for the reason, so log it.
             logger.warning("%s may not join group %r: %s", session.client_id, request.group_id, error)
         member_id = getattr(error, "member_id", request.member_id)
         return response_to(request, error_code=group_error(error), generation_id=-1, member_id=member_id)
@@ -87,7 +90,7 @@ async def join_group(session: Session, request: Any) -> Any:
 
 
 async def sync_group(session: Session, request: Any) -> Any:
-    """Answered when the leader has sent the assignment."""
+    """Return a member's assignment, once the group's leader has sent the assignments."""
     syncing = SyncRequest(
         request.group_id,
         _name_of(request),
@@ -111,7 +114,7 @@ async def sync_group(session: Session, request: Any) -> Any:
 
 
 async def heartbeat(session: Session, request: Any) -> Any:
-    """A member is alive."""
+    """Record that a member of a classic group is alive."""
     try:
         group = _find_group(session, request.group_id)
         await group.classic.heartbeat(request.group_id, _name_of(request), request.generation_id)
@@ -121,7 +124,7 @@ async def heartbeat(session: Session, request: Any) -> Any:
 
 
 async def leave_group(session: Session, request: Any) -> Any:
-    """A member leaves. Since version 3, a request may name several."""
+    """Remove a member from a classic group. From version 3, a request may name several members."""
     members = getattr(request, "members", None)
     names = [_name_of(each) for each in ((request,) if members is None else members)]
     try:
@@ -140,7 +143,7 @@ async def leave_group(session: Session, request: Any) -> Any:
 
 
 def _find_group(session: Session, group_id: str) -> GroupReplica:
-    """The coordinator of a group of which the client is, or becomes, a member."""
+    """Check that the client may be a member of the group, and return the coordinator's replica."""
     session.check(Operation.READ, Resource.GROUP, group_id)
     if not group_id:
         raise ConfigError("the group's id is empty")
@@ -161,7 +164,9 @@ def _milliseconds(span: timedelta | None) -> int:
 
 
 async def list_groups(session: Session, request: Any) -> Any:
-    """List the groups that this broker coordinates, and the client may see. Tools ask every broker."""
+    """List the groups that this broker coordinates and that the client may describe. Tools send this request
+    to every broker.
+    """
     may_see_all = session.allows(Operation.DESCRIBE, Resource.CLUSTER)
     states = {state.lower() for state in getattr(request, "states_filter", ())}
     types = {each.lower() for each in getattr(request, "types_filter", ())}
@@ -176,7 +181,7 @@ async def list_groups(session: Session, request: Any) -> Any:
     rows = [
         row
         for replica, error in zip(leading, confirmed, strict=True)
-        if error is None  # otherwise another broker lists them
+        if error is None  # If this replica is no longer the leader, another broker lists its groups.
         for row in _list(replica)
     ]
     if not types or SHARE in types:
@@ -210,7 +215,7 @@ def _list(replica: GroupReplica) -> Iterable[dict[str, str]]:
 
 
 def state_of(group: Group) -> str:
-    """Kafka's name for the state of a group that is not classic. Those have an assignor."""
+    """Return Kafka's name for the state of a non-classic group (a group that has an assignor)."""
     if not group.members:
         return "Empty"
     is_stable = all(has_reached_target(member, group.epoch) for member in group.members.values())
@@ -218,8 +223,9 @@ def state_of(group: Group) -> str:
 
 
 async def describe_groups(session: Session, request: Any) -> Any:
-    """Describe classic groups. Others do not exist here, as in Kafka: tools ask for them with
-    ConsumerGroupDescribe."""
+    """Describe classic groups. As in Kafka, other groups are reported as missing, and tools use
+    ConsumerGroupDescribe for them.
+    """
     operations = getattr(request, "include_authorized_operations", False)
 
     async def describe(group_id: str) -> dict[str, Any]:
@@ -268,8 +274,9 @@ async def _describe(replica: GroupReplica, group_id: str, version: int) -> dict[
 
 
 async def delete_groups(session: Session, request: Any) -> Any:
-    """Delete groups without members, and their offsets; or the queues of a share group, if the client
-    may read all their topics."""
+    """Delete empty groups and their offsets. For a share group, delete its queues if the client may read all
+    their topics.
+    """
 
     async def delete(group_id: str) -> dict[str, Any]:
         try:

@@ -1,4 +1,6 @@
-"""Requests about many topics or other things, each of which succeeds or fails by itself."""
+"""Helpers for requests with many items, such as topics or groups, each of which succeeds or fails
+independently.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +19,19 @@ _AT_ONCE: Final = 100
 N = TypeVar("N", bound=Hashable)
 
 Row: TypeAlias = dict[str, Any]
-"""What a response says about one item of its request."""
+"""The fields of a response entry for one item of the request."""
 
 
 async def serve_each(
     items: Sequence[Any], key: Callable[[Any], Row], serve: Callable[[Any], Coroutine[Any, Any, Row]]
 ) -> list[Row]:
-    """Serve the items of a request, some at the same time. What is named more than once is refused, in one
-    row.
+    """Serve the items of a request with bounded concurrency. An item that appears more than once is rejected
+    with a single entry.
 
     Args:
-        items: the request's.
-        key: the fields that name an item, in the request and in the response.
-        serve: serves one item. Its errors are those of that item alone.
+        items: the items of the request.
+        key: returns the fields that identify an item, in both the request and the response.
+        serve: serves one item. An error that it raises affects only that item.
     """
     names = [tuple(key(item).values()) for item in items]
     counts = Counter(names)
@@ -41,7 +43,8 @@ async def serve_each(
             if counts[tuple(name.values())] > 1:
                 raise ProtocolError("it is named more than once")
             async with turn:
-                await asyncio.sleep(0)  # a request may have thousands of items, and others wait, too
+                # Yield to other clients, because a request may have thousands of items.
+                await asyncio.sleep(0)
                 return {**name, **await serve(item)}
         except RaftlogError as error:
             return {**name, **failure(error)}
@@ -50,8 +53,11 @@ async def serve_each(
 
 
 async def serve_once(names: Iterable[N], serve: Callable[[N], Coroutine[Any, Any, Row]]) -> list[Row]:
-    """A row for each name, some served at the same time. What is named more than once gets one row: a row
-    may have megabytes, and a name takes three bytes."""
+    """Return one response entry per distinct name, serving the names with bounded concurrency.
+
+    Duplicates are dropped to prevent amplification: a name takes three bytes, but its entry may take
+    megabytes.
+    """
     left, rows = list(dict.fromkeys(names)), list[Row]()
     for start in range(0, len(left), _AT_ONCE):
         rows += await asyncio.gather(*map(serve, left[start : start + _AT_ONCE]))
@@ -59,15 +65,16 @@ async def serve_once(names: Iterable[N], serve: Callable[[N], Coroutine[Any, Any
 
 
 def not_seen(seen: set[Any], of: Hashable, partitions: Iterable[int]) -> list[int]:
-    """Those partitions of a topic that a request has not named before, for the same reason. ``seen`` has them
-    afterwards."""
+    """Return the partitions of topic ``of`` that are not in ``seen``, and add them to it. This keeps
+    duplicates in a request from inflating the response.
+    """
     new = [each for each in dict.fromkeys(partitions) if (of, each) not in seen]
     seen.update((of, each) for each in new)
     return new
 
 
 def failure(error: RaftlogError) -> Row:
-    """The fields that say what was wrong with an item."""
+    """Return the error code and message fields for an item that failed."""
     code = ErrorCode.request_timed_out if error.retriable else error_code(error)
     return {
         "error_code": code,

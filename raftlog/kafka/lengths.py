@@ -1,11 +1,12 @@
-"""Checks the lengths in a request before ``kio`` decodes it.
+"""Validates the lengths in a request before ``kio`` decodes it.
 
-``kio`` allocates memory for as many elements as an array claims to have, and the process ends if there is
-not so much: one wrong byte would stop a broker. A request of some megabytes can also consist of millions of
-tiny elements, which would take seconds to decode and to serve. So their number is limited.
+``kio`` allocates memory for as many elements as an array claims to have, and the process dies if the
+allocation fails. One wrong byte could therefore stop a broker. A request of a few megabytes can also consist
+of millions of tiny elements, which would take seconds to decode and serve, so the number of elements is
+limited too.
 
-The check steps over the fields of a request. Its code is generated from the schema, as that of dataclasses
-is, because it runs for every request.
+The check skips over the fields of a request without decoding them. Because it runs for every request, its
+code is generated from the schema, in the way that dataclasses generate their methods.
 """
 
 from __future__ import annotations
@@ -35,29 +36,37 @@ _SIZES: Final = {
     "uuid": 16,
 }
 ELEMENTS_MAX: Final = 50_000
-"""In all arrays of a request together. A client that reads 10,000 partitions stays far below."""
+"""The maximum number of elements across all arrays of a request. A client that reads 10,000 partitions stays
+far below it.
+"""
 _UNKNOWN_TAGS_MAX: Final = ELEMENTS_MAX
-"""A newer client may send some with each element."""
+"""The maximum number of unknown tagged fields in a request. A newer client may send some with every
+element.
+"""
 _VARINT_BITS_MAX: Final = 21
-"""Before the last byte of a number of 32 bits."""
+"""The largest shift at which a byte of a 32-bit varint may still have its continuation bit set."""
 _UnknownTags: TypeAlias = list[tuple[int, int, int]]
-"""Tagged fields that the schema does not have. Of each, the positions of the number of tagged fields, of this
-one, and of what follows it."""
+"""The tagged fields that the schema does not know. Each entry has three positions: the structure's tag count,
+the start of the field, and its end.
+"""
 Step: TypeAlias = Callable[[memoryview, int, int, _UnknownTags | None], int]
-"""(request, position, end, unknown tagged fields) -> the position behind a structure. It may be beyond the
-end; IndexError and struct.error say the same. Unknown tagged fields are added to the list, or are errors
-without it."""
+"""A function that skips one structure: (request, position, end, unknown tags) -> the position after it.
+
+If the request is truncated, the function returns a position beyond ``end``, or raises IndexError or
+struct.error. It appends unknown tagged fields to the list, or treats them as errors if the list is None.
+"""
 
 
 def check_lengths(step: Step, request: memoryview) -> memoryview:
-    """Check that no length in the request leads beyond its end. What follows the request is ignored.
+    """Check that no length in the request points beyond its end. Trailing bytes after the request are
+    ignored.
 
     Returns:
-        the request without tagged fields that the schema does not have. Newer clients may send them
-        (KIP-482), and ``kio`` refuses them.
+        The request without its unknown tagged fields. Newer clients may send such fields (KIP-482), but
+        ``kio`` rejects them.
 
     Raises:
-        ProtocolError: a length is wrong, or there are too many elements.
+        ProtocolError: a length is invalid, or there are too many elements.
     """
     end, unknown = len(request), _UnknownTags()
     try:
@@ -70,7 +79,7 @@ def check_lengths(step: Step, request: memoryview) -> memoryview:
 
 
 def _leave_out(unknown: _UnknownTags, request: memoryview) -> memoryview:
-    """The request without these tagged fields, which are in the order of their positions."""
+    """Return a copy of the request without the given tagged fields, which must be sorted by position."""
     counted = bytearray(request)
     for count, _, _ in unknown:
         counted[count] -= 1
@@ -82,10 +91,11 @@ def _leave_out(unknown: _UnknownTags, request: memoryview) -> memoryview:
 
 
 def skip_header_tags(request: memoryview, position: int) -> int:
-    """The position behind the tagged fields of a request's header, which begin at ``position``.
+    """Skip the tagged fields of a request header, which start at ``position``, and return the position after
+    them.
 
     Raises:
-        ProtocolError: a length is wrong, or there are more than anybody has.
+        ProtocolError: a length is invalid, or there are implausibly many fields.
     """
     try:
         return _skip_tags({}, request, position, len(request), [])
@@ -95,12 +105,16 @@ def skip_header_tags(request: memoryview, position: int) -> int:
 
 @cache
 def step_over(entity: Any) -> Step:
-    """The function that steps over an entity of ``kio``."""
+    """Return a generated function that skips over one encoded ``kio`` entity."""
     return _compile(lambda names: _struct(entity, names, 1))
 
 
 def _compile(write: Callable[[dict[str, Any]], Iterator[str]]) -> Step:
-    """Compile lines that advance ``p`` over ``d``. They put constants into the names that they get."""
+    """Compile a skip function from the source lines that ``write`` yields.
+
+    The lines advance the position ``p`` over the data ``d``. ``write`` receives the function's globals, and
+    may add constants to them.
+    """
     names: dict[str, Any] = {
         "i16": struct.Struct(">h").unpack_from,
         "i32": struct.Struct(">i").unpack_from,
@@ -115,7 +129,7 @@ def _compile(write: Callable[[dict[str, Any]], Iterator[str]]) -> Step:
 
 
 def _struct(entity: Any, names: dict[str, Any], depth: int) -> Iterator[str]:
-    """The lines for an entity; ``depth``: how far they are indented."""
+    """Yield the source lines that skip an entity, indented by ``depth`` levels."""
     is_flexible, indent = entity.__flexible__, "    " * depth
     tags: dict[int, Step] = {}
     fixed = 0
@@ -140,7 +154,7 @@ def _struct(entity: Any, names: dict[str, Any], depth: int) -> Iterator[str]:
 
 
 def _is_array(kind: Any) -> bool:
-    """Whether this is the type of an array, which may be null."""
+    """Return whether ``kind`` is an array type, nullable or not."""
     options = typing.get_args(kind) if isinstance(kind, types.UnionType) else (kind,)
     return any(typing.get_origin(each) is tuple for each in options)
 
@@ -154,7 +168,7 @@ def _tag(kind: Any, kafka_type: str | None) -> Step:
 def _field(
     kind: Any, kafka_type: str | None, is_flexible: bool, names: dict[str, Any], depth: int
 ) -> Iterator[str]:
-    """The lines for a field that may have any size."""
+    """Yield the source lines that skip a variable-size field."""
     indent = "    " * depth
     is_optional = isinstance(kind, types.UnionType)
     if is_optional:
@@ -196,10 +210,10 @@ def _refuse() -> None:
 def _skip_tags(
     tags: dict[int, Step], data: memoryview, position: int, end: int, unknown: _UnknownTags | None
 ) -> int:
-    """The position behind tagged fields, whose number is at ``position``."""
+    """Skip the tagged fields whose count is at ``position``, and return the position after them."""
     number_at, count = position, data[position]
     if count >= 0x80:
-        raise IndexError  # nobody has so many
+        raise IndexError  # No real client sends 128 or more tagged fields.
     position += 1
     for _ in range(count):
         begin = position
@@ -210,7 +224,8 @@ def _skip_tags(
             raise IndexError
         step = tags.get(tag + 1)
         if step is not None:
-            # an unknown one in there is an error: this one's size would be wrong without it
+            # An unknown tag nested in this field is an error, because removing it would invalidate this
+            # field's size.
             if step(data, position, end, None) > behind:
                 raise IndexError
         elif unknown is None or len(unknown) == _UNKNOWN_TAGS_MAX:
@@ -222,8 +237,11 @@ def _skip_tags(
 
 
 def _varint(data: memoryview, position: int) -> tuple[int, int]:
-    """A length, which is one less than the number at a position, and the position behind it. A number that
-    never ends would take minutes: each step costs as much as it is long."""
+    """Read a compact length (an unsigned varint minus one), and return it with the position after it.
+
+    The varint's size is limited. Each step takes time proportional to the number's length, so an endless
+    varint would take minutes to read.
+    """
     value = shift = 0
     while (byte := data[position]) >= 0x80:
         if shift > _VARINT_BITS_MAX:

@@ -1,10 +1,11 @@
-"""Metadata and DescribeCluster: the brokers, the topics, and who leads what.
+"""Metadata and DescribeCluster: the brokers, the topics and the partition leaders.
 
-Any broker answers for all. The topic's id is the UUID, a leader's term is its epoch, and the leader of the
-metadata group is the controller, although any broker forwards what is meant for it.
+Any broker can answer for the whole cluster. A topic's id is reported as its UUID, and a leader's Raft term as
+its leader epoch. The leader of the metadata group is reported as the controller, although any broker forwards
+controller requests.
 
-Metadata responses are written by hand: ``kio`` takes half a second for 10,000 partitions, and after each
-change of a leader all clients ask again.
+Metadata responses are encoded by hand, because ``kio`` takes half a second for 10,000 partitions, and all
+clients refresh their metadata after each leader change.
 """
 
 from __future__ import annotations
@@ -30,20 +31,28 @@ from raftlog.state.image import Topic
 _NO_ID: Final = UUID(int=0)
 _NOT_REQUESTED: Final = -(2**31)
 _BROKERS: Final = 1
-"""Brokers are asked for, and not controllers (KIP-919)."""
+"""The DescribeCluster endpoint type that requests brokers instead of controllers (KIP-919)."""
 _NOT_LIBRDKAFKA: Final = frozenset(
     {"apache-kafka-java", "kafka-python", "kgo", "platformatic-kafka", "sarama"}
 )
-"""Names of software that is told only of brokers that are up: it would ask the others, and fail. librdkafka
-needs them all, for it waits for ever for a group's coordinator that is not listed any more (librdkafka#5511).
-It is known by no name, because each program made of it may say another one."""
+"""The client software names that are told only about live brokers, because they would contact dead ones and
+fail.
+
+librdkafka needs the full list, because it waits forever for a group coordinator that is no longer listed
+(librdkafka#5511). It cannot be recognised by name, because each program that embeds it may report a different
+one.
+"""
 
 
 async def metadata(session: Session, request: Any) -> list[Buffer]:
-    """Describe all topics, or those that are named. All are without the internal ones: not every client
-    leaves these out where it subscribes by a regular expression, and nobody can read them."""
+    """Describe the requested topics, or all topics.
+
+    The list of all topics omits internal topics. Clients cannot read them, and not every client excludes them
+    when it subscribes by regular expression.
+    """
     if session.broker_id not in session.image.brokers:
-        await session.ready()  # these metadata are older than this broker, so a missing topic may exist
+        # The metadata predates this broker's registration, so a topic that seems missing may exist.
+        await session.ready()
     asked = request.topics
     if asked is not None and (asked or request.__version__ > 0):
         found, refused = await _find(session, asked, getattr(request, "allow_auto_topic_creation", True))
@@ -64,9 +73,11 @@ async def metadata(session: Session, request: Any) -> list[Buffer]:
 
 
 async def hide_topics(session: Session, request: Any) -> list[Buffer] | None:
-    """The answer to a client that has to log in first: it may see none of the topics that it names. Clients
-    report that at once, while they would try again if the connection closed. None: it names no topics, but
-    wants all."""
+    """Return a Metadata response that denies every requested topic, for a client that has not logged in.
+
+    Clients report this error immediately, whereas they would keep retrying if the connection were closed.
+    Returns None if the request is for all topics.
+    """
     asked = request.topics
     if asked is None or (not asked and request.__version__ == 0):
         return None
@@ -79,7 +90,7 @@ async def hide_topics(session: Session, request: Any) -> list[Buffer] | None:
 
 
 class _Refused(NamedTuple):
-    """A topic that cannot be described."""
+    """A requested topic that cannot be described, with its error code."""
 
     code: ErrorCode
     name: str | None = None
@@ -89,7 +100,9 @@ class _Refused(NamedTuple):
 async def _find(
     session: Session, asked: Collection[Any], may_create: bool
 ) -> tuple[Collection[Topic], list[_Refused]]:
-    """The topics that exist, each once, and what is wrong with the others."""
+    """Look up the requested topics, auto-creating them if allowed. Return the distinct topics found, and
+    errors for the rest.
+    """
     image = session.image
     found: dict[str, Topic] = {}
     errors: dict[str, ErrorCode] = {}
@@ -117,7 +130,7 @@ async def _find(
             if topic is not None:
                 found[name] = topic
                 del errors[name]
-            else:  # if it was created, this broker will know it in a moment
+            else:  # If the topic was created, this broker's metadata will have it shortly.
                 errors[name] = failed.get(name, ErrorCode.leader_not_available)
     refused += [_Refused(error, name) for name, error in errors.items()]
     return found.values(), refused
@@ -128,7 +141,7 @@ def _may_see(session: Session, name: str) -> bool:
 
 
 def error_of_missing(name: str) -> ErrorCode:
-    """What is wrong with a topic that does not exist: perhaps none could have this name."""
+    """Return the error code for a topic that does not exist, which depends on whether its name is valid."""
     try:
         validate_topic_name(name)
     except InvalidTopic:
@@ -137,12 +150,12 @@ def error_of_missing(name: str) -> ErrorCode:
 
 
 class _Writer:
-    """Writes one response in the version of its request.
+    """Encodes one Metadata response in the version of its request.
 
     Attributes:
-        alive: the brokers that are up.
-        wants_operations: whether the request asks what the client may do with each topic.
-        form: what is in the response, besides topics.
+        alive: the ids of the brokers that are up.
+        wants_operations: whether the request asks for the client's authorized operations on each topic.
+        form: a cache key that covers the request options which affect the response, apart from the topics.
     """
 
     def __init__(self, session: Session, request: Any) -> None:
@@ -162,7 +175,7 @@ class _Writer:
         self.form = "metadata", self._version, *operations, self._knows_all
 
     def write(self, topics: Collection[Topic], refused: Collection[_Refused]) -> bytes:
-        """The whole response."""
+        """Encode the whole response body."""
         version, flexible = self._version, self._is_flexible
         rows = [length(len(topics) + len(refused), flexible)]
         for topic in topics:
@@ -173,8 +186,8 @@ class _Writer:
         for each in refused:
             rows += self._topic(each.code, each.name, each.topic_id, False)
             rows += (length(0, flexible), self._end_of_topic(None))
-        parts = [I32.pack(0)] if version >= 3 else []  # throttled for 0 ms
-        parts += self._brokers()  # which depends on the leaders that were found
+        parts = [I32.pack(0)] if version >= 3 else []  # throttle_time_ms
+        parts += self._brokers()  # The broker list depends on the leaders that were collected above.
         if version >= 2:
             parts.append(text(self._session.identity.cluster_id, flexible))
         if version >= 1:
@@ -211,7 +224,9 @@ class _Writer:
             yield b"\1" if is_internal else b"\0"
 
     def _end_of_topic(self, name: str | None) -> bytes:
-        """The last fields of the row of a topic, or without its name of one that is not described."""
+        """Encode the trailing fields of a topic entry. ``name`` is None for a topic that is reported with an
+        error.
+        """
         if self._version < 8:
             return b""
         operations = _NOT_REQUESTED
@@ -220,7 +235,7 @@ class _Writer:
         return I32.pack(operations) + self._tags
 
     def _partitions(self, topic: Topic) -> list[bytes]:
-        """The rows of a topic's partitions. The inner loop of large responses."""
+        """Encode the entries for a topic's partitions. This is the hot loop for large responses."""
         session, replicas, leaders, rows = self._session, self._replicas, self._leaders, []
         pack = struct.Struct(">hiii").pack if self._version >= 7 else _pack_without_epoch
         for index, partition in enumerate(topic.partitions):
@@ -234,8 +249,9 @@ class _Writer:
         return rows
 
     def _encode_replicas(self, hosts: tuple[int, ...]) -> bytes:
-        """All replicas, those in sync, and those offline: replicas count as in sync while their brokers are
-        up."""
+        """Encode a partition's lists of all, in-sync and offline replicas. A replica counts as in sync while
+        its broker is up.
+        """
         up = [broker_id for broker_id in hosts if broker_id in self.alive]
         down = [broker_id for broker_id in hosts if broker_id not in self.alive]
         arrays = (hosts, up, down) if self._version >= 5 else (hosts, up)
@@ -248,7 +264,9 @@ def _pack_without_epoch(code: int, index: int, leader: int, _epoch: int) -> byte
 
 
 def _cluster_operations(session: Session) -> int:
-    """What the client may do to the cluster; nothing if it may not even ask."""
+    """Return the bit field of the client's authorized cluster operations, or 0 if it may not describe the
+    cluster.
+    """
     if not session.allows(Operation.DESCRIBE, Resource.CLUSTER):
         return 0
     return authorized_operations(session, Resource.CLUSTER)
@@ -280,9 +298,11 @@ async def describe_cluster(session: Session, request: Any) -> Any:
 
 
 def _reachable(session: Session, wanted: set[int]) -> Iterator[tuple[int, str, int, str | None]]:
-    """(id, host, port, rack) of those of these brokers that Kafka clients can reach. A leader whose broker is
-    down is wanted until there is another leader: a client that does not find a leader's address may give up
-    the partition."""
+    """Yield (id, host, port, rack) for each broker in ``wanted`` that has a Kafka address.
+
+    Callers include a leader whose broker is down until a new leader is elected, because a client that cannot
+    find a leader's address may give up on the partition.
+    """
     for broker_id, (host, port) in sorted(session.leaders.kafka_addresses.items()):
         registered = session.image.brokers.get(broker_id)
         if broker_id in wanted and registered is not None:

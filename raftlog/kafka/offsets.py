@@ -1,4 +1,4 @@
-"""ListOffsets, and OffsetForLeaderEpoch, by which consumers notice that records they have read are gone."""
+"""Handlers for ListOffsets, and for OffsetForLeaderEpoch, with which consumers detect log truncation."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ from raftlog.security.acls import Operation, Resource
 
 _OFFSET_GREATEST_TIME: Final = -3
 _OFFSET_EARLIEST_LOCAL: Final = -4
-"""Everything is local here: there is no tiered storage (KIP-405)."""
+"""The ListOffsets query for the earliest local offset. It equals the earliest offset, because raftlog does
+not expose tiered storage (KIP-405).
+"""
 _BEGINNING: Final = (OFFSET_EARLIEST, _OFFSET_EARLIEST_LOCAL)
 _SINCE: Final = {
     OFFSET_LATEST: 1,
@@ -34,21 +36,25 @@ _SINCE: Final = {
     -5: 9,
     -6: 11,
 }
-"""Negative times, which stand for positions -> the first version of ListOffsets that knows them. The last two
-are those of tiered storage."""
+"""Maps each special negative timestamp to the first version of ListOffsets that supports it. The last two
+belong to tiered storage.
+"""
 
 _Answer = Callable[[Session, PartitionReplica, Any], Awaitable[dict[str, Any]]]
 
 
 async def list_offsets(session: Session, request: Any) -> Any:
-    """Find offsets by position or time. A time leads to the very record, in the log of committed ones."""
+    """Look up offsets by position (earliest or latest) or by timestamp. A timestamp lookup finds the exact
+    record among the committed records.
+    """
     isolation = getattr(request, "isolation_level", 0)
     searching = defaultdict[PartitionReplica, asyncio.Lock](asyncio.Lock)
 
     async def find(session: Session, replica: PartitionReplica, data: Any) -> dict[str, Any]:
         if data.timestamp < 0 and request.__version__ < _SINCE.get(data.timestamp, sys.maxsize):
             return {"error_code": ErrorCode.unsupported_version}
-        async with searching[replica]:  # each search by time holds a batch in memory
+        # Each timestamp search holds a batch in memory, so run one per partition at a time.
+        async with searching[replica]:
             return await _find_offset(session, replica, data.timestamp, isolation)
 
     refusals = refuse_topics(session, Operation.DESCRIBE, request.topics)
@@ -57,7 +63,7 @@ async def list_offsets(session: Session, request: Any) -> Any:
 
 
 async def offset_for_leader_epoch(session: Session, request: Any) -> Any:
-    """Say where the records of a term end."""
+    """Return the end offset of a leader epoch (a Raft term) for each requested partition."""
     refusals: Iterable[PermissionDenied | None] = repeat(None, len(request.topics))
     if not session.allows(Operation.CLUSTER_ACTION, Resource.CLUSTER):
         refusals = refuse_topics(session, Operation.DESCRIBE, request.topics)
@@ -68,7 +74,9 @@ async def offset_for_leader_epoch(session: Session, request: Any) -> Any:
 async def _answer_partitions(
     session: Session, request: Any, refusals: Iterable[PermissionDenied | None], index: str, answer: _Answer
 ) -> list[tuple[str, list[dict[str, Any]]]]:
-    """Answer for each partition of a request at the same time: (topic, rows of the response)."""
+    """Answer all partitions of a request concurrently, and return (topic name, response entries) for each
+    topic.
+    """
 
     async def answer_one(topic: Any, refusal: PermissionDenied | None, data: Any) -> dict[str, Any]:
         partition = getattr(data, index)
@@ -77,10 +85,11 @@ async def _answer_partitions(
                 raise refusal
             replica = find_replica(session, topic, partition)
             if getattr(data, "timestamp", None) in _BEGINNING:
-                # without asking a quorum, as for native clients
+                # As for native clients, the earliest offset is served without confirming leadership with a
+                # quorum.
                 replica.check_readable(replica.machine.log_start)
             else:
-                # A client must get every record that was acknowledged before, also by a later leader.
+                # The result must cover every record acknowledged so far, even by a newer leader.
                 await replica.confirm_leadership()
             code = check_epoch(replica, getattr(data, "current_leader_epoch", -1))
             found = {"error_code": code} if code else await answer(session, replica, data)
@@ -117,7 +126,7 @@ async def _find_offset(
 async def _find_end_of_term(session: Session, replica: PartitionReplica, data: Any) -> dict[str, Any]:
     if not 0 <= data.leader_epoch <= replica.node.term:
         return {}
-    end = replica.committed_offset  # a client that knows no epoch has missed nothing
+    end = replica.committed_offset  # A client that knows no epoch cannot have diverged from the log.
     if data.leader_epoch > UNKNOWN_EPOCH:
         end = await end_of_term(replica, data.leader_epoch)
     return {"leader_epoch": data.leader_epoch, "end_offset": max(end, replica.machine.log_start)}

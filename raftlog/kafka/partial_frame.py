@@ -1,4 +1,4 @@
-"""The beginning of a request whose end has not arrived yet."""
+"""Buffers a request that has only partly arrived."""
 
 from __future__ import annotations
 
@@ -8,18 +8,20 @@ from raftlog.buffers import unwritten_buffer
 from raftlog.net.frames import GROWTH_BYTES, INBOX_BYTES, Buffer
 
 _DIRECT_BYTES: Final = INBOX_BYTES // 2
-"""When so much of a long request has arrived, the rest is received in its place."""
+"""Once this many bytes of a large request have arrived, the rest is received directly into the request's
+buffer.
+"""
 
 
 class PartialFrame:
-    """Collects the bytes of one frame, so that they are copied once, or received in their place.
+    """Collects the bytes of one frame, copying them from the read buffer or receiving them directly in place.
 
-    It grows with the bytes that have arrived, whatever length the frame claims: to twice as many, and from
-    _DIRECT_BYTES on by GROWTH_BYTES if that is more.
+    The buffer grows with the bytes that have arrived, regardless of the length that the frame claims. It
+    doubles in size, and from _DIRECT_BYTES on it grows by at least GROWTH_BYTES.
 
     Attributes:
-        have: how many bytes have arrived.
-        size: of the frame; 0 while that is unknown.
+        have: the number of bytes that have arrived.
+        size: the total size of the frame, or 0 while that is unknown.
     """
 
     __slots__ = ("_data", "have", "size")
@@ -31,12 +33,14 @@ class PartialFrame:
 
     @property
     def held_bytes(self) -> int:
-        """What it takes in memory."""
+        """The size of the allocated buffer."""
         return len(self._data)
 
     def fill(self, size: int, data: Buffer, position: int) -> int:
-        """Copy from ``position`` of ``data`` on until there are ``size`` bytes, or no more in ``data``.
-        Returns the position behind them."""
+        """Copy from ``data``, starting at ``position``, until the frame has ``size`` bytes or ``data`` ends.
+
+        Returns the position in ``data`` after the copied bytes.
+        """
         count = min(max(size - self.have, 0), len(data) - position)
         end = self.have + count
         if end > len(self._data):
@@ -46,7 +50,11 @@ class PartialFrame:
         return position + count
 
     def room(self) -> memoryview | None:
-        """Where to receive the next bytes. Add their number to ``have``. None: not here, but anywhere."""
+        """Return the buffer into which the next bytes can be received directly, or None to use the shared
+        read buffer.
+
+        After a direct read, the caller must add the number of bytes received to ``have``.
+        """
         if self.have < _DIRECT_BYTES or self.size - self.have <= INBOX_BYTES:
             return None
         if self.have == len(self._data):
@@ -60,5 +68,5 @@ class PartialFrame:
         self._data = grown
 
     def view(self) -> memoryview:
-        """The frame. It must be complete."""
+        """Return a read-only view of the frame, which must be complete."""
         return memoryview(self._data).toreadonly()

@@ -1,4 +1,4 @@
-"""Finds the replica that a Kafka client means, by the topic's name or, in newer versions, by its id."""
+"""Finds the replica that a Kafka request refers to, by topic name or, in newer versions, by topic id."""
 
 from __future__ import annotations
 
@@ -12,14 +12,16 @@ from raftlog.kafka.errors import error_code
 from raftlog.kafka.session import Session
 
 UNKNOWN_EPOCH: Final = 0
-"""The first leader's epoch is 1. Clients that know none say -1 or, as some written in Go do, 0."""
+"""The highest leader epoch that means "unknown". Real epochs start at 1. Clients that know no epoch send -1,
+or 0 in the case of some Go clients.
+"""
 
 
 def find_topic_id(session: Session, topic: Any) -> bytes:
-    """The id of the topic that a part of a request is about.
+    """Return the id of the topic that a request entry refers to.
 
     Raises:
-        UnknownTopic: this broker does not know it (any more, or yet).
+        UnknownTopic: the topic is not in this broker's metadata.
     """
     image = session.image
     name = getattr(topic, "name", None) or getattr(topic, "topic", None)
@@ -34,11 +36,11 @@ def find_topic_id(session: Session, topic: Any) -> bytes:
 
 
 def find_replica(session: Session, topic: Any, partition: int) -> PartitionReplica:
-    """The replica of a partition here.
+    """Return this broker's replica of a partition.
 
     Raises:
-        UnknownTopic, UnknownPartition: this broker does not know the partition (any more, or yet).
-        UnknownReplica: other brokers have its replicas.
+        UnknownTopic, UnknownPartition: the partition is not in this broker's metadata.
+        UnknownReplica: the partition's replicas are on other brokers.
         InvalidTopic: the topic is internal.
     """
     topic_id = find_topic_id(session, topic)
@@ -54,7 +56,7 @@ def find_replica(session: Session, topic: Any, partition: int) -> PartitionRepli
 
 
 def partition_error(error: RaftlogError, topic: Any) -> ErrorCode:
-    """The code for what is wrong with one partition of this topic."""
+    """Return the Kafka error code for an error in one partition of ``topic``."""
     if isinstance(error, UnknownTopic) and getattr(topic, "topic_id", None) is not None:
         return ErrorCode.unknown_topic_id
     return error_code(error)
@@ -74,15 +76,19 @@ _READERS_KNOW: Final = frozenset(
 
 
 def reading_error(error: RaftlogError, topic: Any) -> ErrorCode:
-    """As :func:`partition_error`, for consumers. They end at a code that they do not expect."""
+    """Return the error code like :func:`partition_error`, but only codes that consumers expect, because
+    others make them fail.
+    """
     if isinstance(error, InvalidTopic):
-        return ErrorCode.topic_authorization_failed  # it is internal
+        return ErrorCode.topic_authorization_failed  # The topic is internal.
     code = partition_error(error, topic)
     return code if code in _READERS_KNOW else ErrorCode.replica_not_available
 
 
 def check_epoch(replica: PartitionReplica, epoch: int) -> ErrorCode:
-    """Compare the leader epoch that a client knows with that of a replica that leads (KIP-320)."""
+    """Compare the client's leader epoch with the leader replica's term, and return the resulting error code
+    (KIP-320).
+    """
     term = replica.node.term
     if epoch <= UNKNOWN_EPOCH or epoch == term:
         return ErrorCode.none

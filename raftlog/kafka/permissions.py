@@ -1,7 +1,7 @@
-"""What a Kafka client may do with the topics of a request, and how clients ask what they may do.
+"""Checks a Kafka client's permissions on the topics of a request, and reports its authorized operations.
 
-Whether a topic exists is no business of a client that may not see it. So permission comes first, and only
-then the topic is looked for. Only ids are no secret, as in Kafka: an unknown one gets UNKNOWN_TOPIC_ID.
+A client that may not describe a topic must not learn whether it exists. Permissions are therefore checked
+before the topic is looked up. As in Kafka, topic ids are not secret: an unknown id gets UNKNOWN_TOPIC_ID.
 """
 
 from __future__ import annotations
@@ -42,19 +42,19 @@ _APPLICABLE: Final = {
         Operation.IDEMPOTENT_WRITE,
     ),
 }
-"""The operations of which Kafka tells clients whether they may do them."""
+"""The operations that Kafka reports in ``authorized_operations`` for each resource type."""
 _ALL: Final = {resource: sum(1 << each for each in found) for resource, found in _APPLICABLE.items()}
 
 
 def authorized_operations(session: Session, resource: Resource, name: str = CLUSTER_NAME) -> int:
-    """What the client may do to a resource: one bit for each operation."""
+    """Return a bit field of the operations that the client may perform on a resource."""
     if session.access.is_free(session.client):
         return _ALL[resource]
     return sum(1 << each for each in _APPLICABLE[resource] if session.allows(each, resource, name))
 
 
 def name_of(session: Session, topic: Any) -> str | None:
-    """The name of a topic in a request; None if the request has an id that no topic has."""
+    """Return the name of a topic in a request, or None if the request gives an unknown topic id."""
     name: str | None = getattr(topic, "name", None) or getattr(topic, "topic", None)
     topic_id = getattr(topic, "topic_id", None)
     if name is None and topic_id is not None:
@@ -64,7 +64,9 @@ def name_of(session: Session, topic: Any) -> str | None:
 
 
 def refuse_creation(session: Session, name: str) -> PermissionDenied | None:
-    """The error if the client may create neither this topic nor any."""
+    """Return the error if the client has CREATE permission on neither the cluster nor this topic, and None
+    otherwise.
+    """
     if session.allows(Operation.CREATE, Resource.CLUSTER):
         return None
     return session.refusal(Operation.CREATE, Resource.TOPIC, name)
@@ -73,16 +75,22 @@ def refuse_creation(session: Session, name: str) -> PermissionDenied | None:
 def refuse_topics(
     session: Session, operation: Operation, topics: Collection[Any], refusal: PermissionDenied | None = None
 ) -> Iterable[PermissionDenied | None]:
-    """For each topic of a request the error, if the client may not do that to it. ``refusal`` is that of the
-    whole request, if there is one, and so of each topic."""
+    """Return, for each topic of a request, the error if the client may not perform ``operation`` on it, or
+    None.
+
+    ``refusal`` is the error for the whole request, if there is one. It then applies to every topic.
+    """
     if refusal is not None or session.access.is_free(session.client):
         return repeat(refusal, len(topics))
     return [refuse_topic(session, operation, topic) for topic in topics]
 
 
 def refuse_topic(session: Session, operation: Operation, topic: Any) -> PermissionDenied | None:
-    """The same for one topic. If the request has only its id, the error keeps the name of a topic secret that
-    the client may not see."""
+    """Return the error if the client may not perform ``operation`` on one topic, and None otherwise.
+
+    If the request gives only the topic's id and the client may not describe the topic, the error does not
+    reveal its name.
+    """
     name = name_of(session, topic)
     if name is None:
         return None

@@ -1,18 +1,18 @@
 """Produce: appends record batches as clients have encoded them.
 
-The requests of one connection append their batches one after another, and wait for the commit together. So
-the batches get into the log in their order, and share messages and syncs. While a partition has no room for
-more uncommitted records, they wait: clients without idempotence would repeat a refused batch behind later
-ones.
+The requests of one connection append their batches one after another, and then wait for the commit together.
+The batches therefore reach the log in order, and share replication messages and syncs. While a partition has
+no room for more uncommitted records, a batch waits instead of being rejected, because a non-idempotent client
+would retry it after later batches.
 
-``acks=1`` is served as ``all``. With ``acks=0`` there is no answer, and the connection closes if a batch is
-refused, as in Kafka: so the client learns that it has to ask for the leaders again.
+``acks=1`` is served as ``all``. With ``acks=0`` there is no response. As in Kafka, the connection is then
+closed if a batch is rejected, which tells the client to refresh its metadata.
 
-Brokers trust no other encoder than raftlog's own: all records are decoded once, those of large compressed
-batches in a thread. One batch that no consumer could decode would stop them all.
+Brokers trust only raftlog's own encoder, because one undecodable batch would stop every consumer. All records
+are therefore decoded once, and large compressed batches are decoded in a thread.
 
-If a compacted topic refuses a batch, the answer names the records without a key, as in Kafka (KIP-467): so
-clients can tell them from those that only shared their batch.
+If a compacted topic rejects a batch, the response lists the records without a key, as in Kafka (KIP-467).
+Clients can then tell them apart from the valid records in the same batch.
 """
 
 from __future__ import annotations
@@ -66,19 +66,25 @@ _HAS_LOG_START: Final = 5
 _HAS_ZSTD: Final = 7
 _HAS_MESSAGE: Final = 8
 _ENLISTS_PARTITIONS: Final = 12
-"""From this version on, the broker adds partitions to the transaction (KIP-890)."""
+"""The first version of Produce in which the broker adds partitions to the transaction (KIP-890)."""
 _HAS_TOPIC_IDS: Final = 13
 _PARTITION: Final = struct.Struct(">ihqq")
 _OFFSET: Final = struct.Struct(">q")
 _BUSY_S: Final = 0.005
 _NAMED_MAX: Final = 10_000
-"""Records that one answer names. Without a limit, small compressed batches could ask for gigabytes."""
+"""The maximum number of invalid records that one response lists. Without a limit, small compressed batches
+could cause a response of gigabytes.
+"""
 _LARGE_BYTES: Final = 128 << 10
-"""From this size on, a compressed batch may hold up the event loop: it can have 100 MB."""
+"""Compressed batches of at least this size are validated in a thread. They can expand to 100 MB, which would
+block the event loop.
+"""
 
 
 async def produce(session: Session, request: Any) -> list[Buffer] | None:
-    """Append batches, and answer when all are settled or the client's time is up."""
+    """Append the batches, and respond when all have committed or failed, or when the client's timeout
+    expires.
+    """
     results = _Results()
     end = asyncio.get_running_loop().time() + request.timeout.total_seconds()
     transaction = _transaction_of(request)
@@ -95,7 +101,8 @@ async def produce(session: Session, request: Any) -> list[Buffer] | None:
                     await _until_new_leader_serves(session, replica, end)
                     if replica.sets_time:
                         results.stamped.add(number)
-                    needs_keys = replica.needs_keys  # it may change while a large batch is decoded
+                    # Read this once, because it may change while a large batch is decoded.
+                    needs_keys = replica.needs_keys
                     records = data.records or b""
                     _check_compression(request.__version__, records)
                     batch = await _check(session, replica, records, needs_keys, results)
@@ -117,7 +124,9 @@ def _transaction_of(request: Any) -> KafkaTransaction | None:
 
 
 def _refuse(session: Session, request: Any) -> Iterable[PermissionDenied | None]:
-    """For each topic the error, if the client may not write to it, or not under its transactional id."""
+    """Return, for each topic, the error if the client may not write to it or use its transactional id, or
+    None.
+    """
     name, refusal = request.transactional_id, None
     if name is not None:
         refusal = session.refusal(Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
@@ -125,11 +134,11 @@ def _refuse(session: Session, request: Any) -> Iterable[PermissionDenied | None]
 
 
 class _InvalidAcks(RaftlogError):
-    """The client asks for acknowledgements that do not exist."""
+    """The request has an invalid ``acks`` value."""
 
 
 class _UnsupportedCompression(RaftlogError):
-    """Consumers of this version of the protocol may not know the compression."""
+    """The batch uses a compression codec that this version of the protocol does not support."""
 
 
 def _check_compression(version: int, batch: Buffer) -> None:
@@ -140,7 +149,9 @@ def _check_compression(version: int, batch: Buffer) -> None:
 async def _check(
     session: Session, replica: PartitionReplica, batch: Buffer, needs_keys: bool, results: _Results
 ) -> Buffer:
-    """Decode the batch's records, and fill in what its header lacks."""
+    """Validate a batch by decoding its records, and return it with a correct maximum timestamp in its
+    header.
+    """
 
     def check() -> int:
         greatest = check_records_decode(batch)
@@ -154,7 +165,8 @@ async def _check(
 
     header = BatchHeader.parse(batch)
     if len(batch) > replica.batch_bytes_max:
-        # A limit that was lowered counts at once. The replica gives raftlog's own producers time to learn it.
+        # Enforce a lowered size limit immediately. The replica itself allows a grace period, which is meant
+        # for native producers.
         check_batch(batch, replica.batch_bytes_max)
     if header.compression and len(batch) >= _LARGE_BYTES:
         greatest = await session.runtime.compute(check)
@@ -167,8 +179,10 @@ async def _check(
 
 
 async def _until_new_leader_serves(session: Session, replica: PartitionReplica, end: float) -> None:
-    """Wait while the replica leads, but has not applied its no-op yet: clients would ask everybody for the
-    leader again, and find the same one."""
+    """Wait while the replica is the leader but has not yet applied the no-op entry of its term.
+
+    Rejecting the batch instead would make clients refresh their metadata, only to find the same leader.
+    """
     loop = asyncio.get_running_loop()
     node = replica.node
     while node.role is Role.LEADER and not node.serving:
@@ -187,7 +201,7 @@ async def _append(
     *,
     keyed: bool,
 ) -> None:
-    """Append the batch as soon as there is room for it, until loop time ``end``."""
+    """Append the batch, retrying while the partition is busy until loop time ``end``."""
     loop = asyncio.get_running_loop()
     while True:
         try:
@@ -205,40 +219,42 @@ async def _append(
 
 
 class _Results:
-    """What comes of the batches of one request: for each Produced, or an error."""
+    """Collects the outcome of each batch of one Produce request, which is either ``Produced`` or an error."""
 
     __slots__ = ("_all_settled", "nameable", "outcomes", "stamped", "unsettled")
 
     def __init__(self) -> None:
         self.stamped: set[int] = set()
-        """Numbers of the batches whose records get their time from the broker."""
+        """The indexes of the batches whose timestamps the broker sets (LogAppendTime)."""
         self.outcomes: list[Produced | RaftlogError | None] = []
         self.unsettled = 0
         self.nameable = _NAMED_MAX
-        """How many more records the answer may name. A batch with more of them is refused as a whole."""
+        """How many more invalid records the response may list. A batch that has more is rejected without
+        listing them.
+        """
         self._all_settled: asyncio.Future[None] | None = None
 
     def add(self) -> int:
-        """Expect one more; returns its number."""
+        """Register another pending batch, and return its index."""
         self.outcomes.append(None)
         self.unsettled += 1
         return len(self.outcomes) - 1
 
     def settle(self, number: int, produced: Produced | None, error: RaftlogError | None) -> None:
-        """Take the result or the error of a batch."""
+        """Record the result or the error of a batch."""
         self.outcomes[number] = error if produced is None else produced
         self.unsettled -= 1
         if not self.unsettled and self._all_settled is not None and not self._all_settled.done():
             self._all_settled.set_result(None)
 
     def check(self) -> None:
-        """Raise the first error that there is already."""
+        """Raise the first error that has been recorded so far, if any."""
         for outcome in self.outcomes:
             if isinstance(outcome, RaftlogError):
                 raise outcome
 
     async def wait_until(self, end: float) -> None:
-        """Wait until all are settled, or until loop time ``end``."""
+        """Wait until every batch has an outcome, or until loop time ``end``."""
         loop = asyncio.get_running_loop()
         settled = self._all_settled = loop.create_future()
         timer = loop.call_at(end, self._expire)
@@ -284,7 +300,7 @@ def _encode(session: Session, request: Any, results: _Results) -> list[Buffer]:
 
 
 def _record_errors(version: int, error: RaftlogError | None) -> bytes:
-    """The records that have caused the error, if it names any."""
+    """Encode the list of records that caused the error, which is empty if the error names none."""
     if version < _HAS_MESSAGE:
         return b""
     is_flexible = version >= _FLEXIBLE
@@ -295,7 +311,9 @@ def _record_errors(version: int, error: RaftlogError | None) -> bytes:
 
 @lru_cache
 def _message(version: int, message: str | None) -> bytes:
-    """The last fields of a partition, or of a record that it names: the message, and no tags."""
+    """Encode the trailing fields of a partition or record error entry: the error message and empty tagged
+    fields.
+    """
     if version < _HAS_MESSAGE:
         return b""
     is_flexible = version >= _FLEXIBLE
@@ -308,14 +326,15 @@ def _code_of(session: Session, error: RaftlogError, topic: Any, data: Any) -> Er
     if isinstance(error, _UnsupportedCompression):
         return ErrorCode.unsupported_compression_type
     if isinstance(error, CorruptBatch):
-        # Clients send again what was damaged on its way, but not what can never be accepted.
+        # Clients retry CORRUPT_MESSAGE, which suits damage in transit. They do not retry INVALID_RECORD,
+        # which suits a batch that can never be accepted.
         is_damaged = _is_damaged(data.records or b"")
         return ErrorCode.corrupt_message if is_damaged else ErrorCode.invalid_record
     if isinstance(error, ConcurrentTransactions):
-        return ErrorCode.not_enough_replicas  # clients repeat the batch
+        return ErrorCode.not_enough_replicas  # This code makes clients retry the batch.
     if isinstance(error, UnknownProducer | Busy):
         header = BatchHeader.parse(data.records)
-        with contextlib.suppress(RaftlogError):  # the replica may have gone meanwhile
+        with contextlib.suppress(RaftlogError):  # The replica may have been removed in the meantime.
             if header.producer_id >= 0 and must_repeat(
                 find_replica(session, topic, data.index), header, error
             ):
@@ -324,7 +343,9 @@ def _code_of(session: Session, error: RaftlogError, topic: Any, data: Any) -> Er
 
 
 def _is_damaged(batch: Buffer) -> bool:
-    """Whether this is one batch whose crc is wrong."""
+    """Return whether the data looks damaged in transit: its header cannot be parsed, or it is a single batch
+    with a wrong CRC.
+    """
     try:
         header = BatchHeader.parse(batch)
         if header.size == len(batch):

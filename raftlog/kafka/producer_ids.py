@@ -1,4 +1,4 @@
-"""Idempotent producers: InitProducerId, and those that a partition has forgotten."""
+"""Idempotent producers: InitProducerId, and the recovery of producers that a partition has forgotten."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ logger = logging.getLogger("raftlog.kafka")
 
 
 async def give_producer_id(session: Session, request: Any) -> Any:
-    """Answer InitProducerId without a transactional id: give the producer an id that no other has."""
+    """Handle InitProducerId without a transactional id, by allocating a unique producer id."""
     access, client = session.access, session.client
     may_write = session.allows(Operation.IDEMPOTENT_WRITE, Resource.CLUSTER)
     if not may_write and not access.allows_somewhere(client, Operation.WRITE, Resource.TOPIC):  # KIP-679
@@ -30,7 +30,7 @@ async def give_producer_id(session: Session, request: Any) -> Any:
     try:
         producer_id = await session.metadata.producer_id()
     except RaftlogError as error:
-        # Not every client asks again after another code.
+        # Use a code that every client retries.
         logger.debug("no producer id for Kafka client %r now: %s", session.client_id, error)
         code = ErrorCode.coordinator_load_in_progress
         return response_to(request, error_code=code, producer_id=-1, producer_epoch=-1)
@@ -38,20 +38,23 @@ async def give_producer_id(session: Session, request: Any) -> Any:
 
 
 _REPEATED_WITHIN_MS: Final = 30_000
-"""Clients repeat a refused batch within seconds."""
+"""How long a rejected batch is remembered. Clients retry within seconds."""
 _PRODUCERS_MAX: Final = 10_000
 _refused: Final[WeakKeyDictionary[PartitionReplica, dict[int, tuple[int, int]]]] = WeakKeyDictionary()
-"""For each replica: producer id -> (lowest sequence of its refused batches, when it was refused)."""
+"""For each replica, maps a producer id to (the lowest sequence number of its rejected batches, the time of
+that rejection).
+"""
 
 
 def must_repeat(replica: PartitionReplica, batch: BatchHeader, error: UnknownProducer | Busy) -> bool:
-    """Whether the producer has to repeat a refused batch. If the partition has forgotten the producer, it may
-    continue, as in Kafka, but not at once.
+    """Return whether the producer should be told to retry a rejected batch.
 
-    A partition forgets a producer that has not written for a day. It cannot tell it from a new one whose
-    first batches were refused and will come again. If that one's next batch were accepted, those before it
-    would count as duplicates, and be lost. Clients repeat the batch with the lowest sequence first. So a
-    producer continues with the lowest sequence that was refused, once that comes a second time.
+    As in Kafka, a producer that the partition has forgotten may continue, but here it has to retry first. A
+    partition forgets a producer that has not written for a day, and cannot distinguish it from a new producer
+    whose first batches were rejected and will be resent. If the new producer's next batch were accepted, the
+    earlier ones would count as duplicates and be lost. Clients retry the batch with the lowest sequence
+    number first. The producer is therefore resumed at the lowest rejected sequence number, once that number
+    arrives a second time.
     """
     refused, now_ms = _refused.setdefault(replica, {}), replica.host.now_ms()
     sequence, since_ms = refused.get(batch.producer_id, (-1, -_REPEATED_WITHIN_MS))
@@ -65,6 +68,6 @@ def must_repeat(replica: PartitionReplica, batch: BatchHeader, error: UnknownPro
         except NeedsUpgrade:
             return False
         except RaftlogError:
-            return True  # next time, or another leader
+            return True  # The next retry may succeed, here or on another leader.
         del refused[batch.producer_id]
     return True

@@ -1,8 +1,9 @@
-"""Logins: SaslHandshake names the mechanism, and SaslAuthenticate carries its messages (KIP-152).
+"""SASL logins: SaslHandshake selects the mechanism, and SaslAuthenticate carries its messages (KIP-152).
 
-A client that says version 0 of SaslHandshake sends the mechanism's messages without a request around them. A
-client may log in again on the same connection, as the same user, before its token expires (KIP-368). Until
-then it remains who it was. When a login has failed, the connection closes after the answer.
+A client that uses SaslHandshake version 0 sends the mechanism's messages as raw tokens, without request
+headers. A client may re-authenticate on the same connection, as the same user, before its token expires
+(KIP-368). It keeps its identity in the meantime. After a failed login, the connection is closed once the
+response has been sent.
 """
 
 from __future__ import annotations

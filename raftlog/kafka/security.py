@@ -1,6 +1,6 @@
-"""Requests of Kafka's admin clients about ACLs, passwords and quotas.
+"""Handlers for Kafka's admin requests about ACLs, passwords and quotas.
 
-Every broker answers questions from its own metadata. Changes go to the leader of the metadata group.
+Each broker answers queries from its own metadata. Changes go to the leader of the metadata group.
 """
 
 from __future__ import annotations
@@ -43,13 +43,17 @@ T = TypeVar("T")
 
 _ANY: Final = 1
 _MATCH: Final = 2
-"""The name in a filter is that of a resource, and not of an ACL."""
+"""Kafka's MATCH pattern type. A filter with it selects all ACLs that apply to the named resource, including
+wildcard and prefixed ones.
+"""
 _FLEXIBLE_FROM: Final = 2
 _WITHOUT_PAUSE: Final = 1000
-"""How many ACLs are read or written in one turn of the event loop."""
+"""How many ACLs are decoded or encoded before yielding to the event loop."""
 _RESOURCES: Final = frozenset({*Resource, 6})
 _OPERATIONS: Final = frozenset({*Operation, 13, 14, 15})
-"""All that Kafka has. Those of delegation tokens and of prepared transactions are in no ACL here."""
+"""All resource types and operations that Kafka defines. The extra numbers are for delegation tokens and
+prepared transactions, which no raftlog ACL uses.
+"""
 _MECHANISMS: Final = {1: "SCRAM-SHA-256", 2: "SCRAM-SHA-512"}
 _NUMBERS: Final = {name: number for number, name in _MECHANISMS.items()}
 _USER, _CLIENT_ID, _IP = "user", "client-id", "ip"
@@ -60,14 +64,15 @@ _SHUT_OUT: Final = {
     "`raftlog acls`, or name super users with `raftlog security`",
 }
 _EXACT, _DEFAULT, _SPECIFIED = range(3)
-"""How a filter of quotas compares an entity's name."""
+"""The match types with which a quota filter compares an entity's name."""
 
 
 async def _change(session: Session, change: Change, done_before: type[RaftlogError] | None = None) -> Any:
-    """Have the leader make a change, and note who wanted it. Returns its answer, or None if that was lost.
+    """Send a change to the metadata leader, and record it in the audit log. Return the response, or None if
+    it was lost.
 
     Raises:
-        RaftlogError: the change was refused.
+        RaftlogError: the change was rejected.
     """
     request: Any = change
     answer = await change_metadata(session, request, CHANGE_TIMEOUT_S, done_before)
@@ -79,9 +84,10 @@ async def _change(session: Session, change: Change, done_before: type[RaftlogErr
 
 
 async def describe_acls(session: Session, request: Any) -> list[Buffer]:
-    """List the ACLs that a filter chooses.
+    """List the ACLs that match a filter.
 
-    The response is written by hand: there may be many thousand, and ``kio`` would hold up the broker.
+    The response is encoded by hand, because there may be many thousands of ACLs and ``kio`` would block the
+    broker.
     """
     session.check(Operation.DESCRIBE, Resource.CLUSTER)
     chosen = _parse_filter(request)
@@ -101,7 +107,7 @@ async def describe_acls(session: Session, request: Any) -> list[Buffer]:
 
 
 async def create_acls(session: Session, request: Any) -> Any:
-    """Add ACLs, all valid ones in one step."""
+    """Add all valid ACLs of the request in one atomic change."""
     refusal = session.refusal(Operation.ALTER, Resource.CLUSTER)
     if refusal is not None:
         return response_to(request, results=[failure(refusal)] * len(request.creations))
@@ -128,8 +134,12 @@ async def create_acls(session: Session, request: Any) -> Any:
 
 
 def _shuts_out(session: Session, acls: Iterable[Acl]) -> bool:
-    """Whether these first ACLs would keep their own maker from changing them. Without any, everybody may do
-    everything: so one program that nobody has thought of could end all others."""
+    """Return whether these would be the cluster's first ACLs, and would lock their creator out of changing
+    them.
+
+    Without any ACLs, every client may do everything. One forgotten program that creates an ACL could
+    therefore lock out all the others.
+    """
     client = session.client
     if session.image.acls:
         return False
@@ -138,7 +148,7 @@ def _shuts_out(session: Session, acls: Iterable[Acl]) -> bool:
 
 
 async def delete_acls(session: Session, request: Any) -> list[Buffer]:
-    """Remove the ACLs that filters choose, in one step, and name them."""
+    """Remove the ACLs that match the filters in one atomic change, and list them in the response."""
     refusal = session.refusal(Operation.ALTER, Resource.CLUSTER)
     if refusal is not None:
         return [await _write_removed(_AclWriter(request), [failure(refusal)] * len(request.filters))]
@@ -190,7 +200,7 @@ async def _with_pauses(items: Iterable[T]) -> AsyncIterator[T]:
 
 
 class _AclWriter:
-    """Writes parts of a response in the version of its request."""
+    """Encodes parts of an ACL response in the version of its request."""
 
     def __init__(self, request: Any) -> None:
         self._is_flexible = request.__version__ >= _FLEXIBLE_FROM
@@ -203,7 +213,7 @@ class _AclWriter:
         return length(size, self._is_flexible)
 
     def entry(self, acl: Acl) -> bytes:
-        """Who may do what, without the resource."""
+        """Encode an ACL's principal, host, operation and permission, without its resource."""
         rule = struct.pack(">bb", acl.operation, acl.permission)
         return self.text(acl.principal) + self.text(acl.host) + rule + self.tags
 
@@ -228,10 +238,10 @@ def _value(kind: type[E], number: int, what: str) -> E:
 
 
 def _parse_filter(given: Any) -> AclFilter | None:
-    """The filter; None: no ACL can match it.
+    """Convert a Kafka ACL filter, or return None if no raftlog ACL can match it.
 
     Raises:
-        ProtocolError: it has values that Kafka does not have either.
+        ProtocolError: the filter has a value that Kafka does not define either.
     """
     numbers = given.resource_type_filter, given.pattern_type_filter, given.operation, given.permission_type
     known = _RESOURCES, {_MATCH, *Pattern}, _OPERATIONS, frozenset(Permission)
@@ -257,7 +267,7 @@ def _parse_filter(given: Any) -> AclFilter | None:
 
 
 async def describe_user_scram_credentials(session: Session, request: Any) -> Any:
-    """Say with which mechanisms users can log in."""
+    """List the SCRAM mechanisms for which users have credentials."""
     session.check(Operation.DESCRIBE, Resource.CLUSTER)
     users = session.image.users
     counts = Counter(each.name for each in request.users or ()) or Counter(users.keys())
@@ -279,7 +289,7 @@ async def describe_user_scram_credentials(session: Session, request: Any) -> Any
 
 
 async def alter_user_scram_credentials(session: Session, request: Any) -> Any:
-    """Give users passwords, or take them away. The clients have salted them."""
+    """Set or delete the SCRAM credentials of users. The client has already salted the passwords."""
     changes: dict[str, list[tuple[int, Any]]] = defaultdict(list)
     for deletion in request.deletions:
         changes[deletion.name].append((deletion.mechanism, None))
@@ -305,7 +315,7 @@ async def alter_user_scram_credentials(session: Session, request: Any) -> Any:
 
 
 class _Refused(Exception):
-    """An item of a request that gets a code of its own."""
+    """Rejects one item of a request with a specific Kafka error code."""
 
     def __init__(self, code: ErrorCode, message: str) -> None:
         super().__init__(message)
@@ -336,7 +346,7 @@ def _parse_verifiers(name: str, changes: Sequence[tuple[int, Any]]) -> dict[str,
 
 
 async def describe_client_quotas(session: Session, request: Any) -> Any:
-    """List the limits of users and client ids that a filter chooses (KIP-546)."""
+    """List the quotas of the users and client ids that match a filter (KIP-546)."""
     session.check(Operation.DESCRIBE_CONFIGS, Resource.CLUSTER)
     wanted = {each.entity_type: each for each in request.components}
     if len(wanted) < len(request.components):
@@ -366,7 +376,7 @@ async def describe_client_quotas(session: Session, request: Any) -> Any:
 
 
 def _quotas(session: Session) -> Iterator[tuple[dict[str, str], dict[str, float]]]:
-    """Each quota: type of entity -> name, and its limits."""
+    """Yield each quota as (a mapping from entity type to name, its limits)."""
     for key, limits in session.image.quotas.items():
         named = zip((_USER, _CLIENT_ID), key, strict=True)
         yield {kind: name for kind, name in named if name is not None}, limits
@@ -378,7 +388,7 @@ def _check_kind(kind: str) -> None:
 
 
 async def alter_client_quotas(session: Session, request: Any) -> Any:
-    """Change limits of users and client ids."""
+    """Change the quotas of users and client ids."""
     refusal = session.refusal(Operation.ALTER_CONFIGS, Resource.CLUSTER)
 
     async def row(entry: Any) -> Row:
@@ -417,6 +427,6 @@ def _parse_quota(entry: Any) -> AlterQuotaRequest:
     limits = {each.key: None if each.remove else each.value for each in entry.ops}
     if len(limits) < len(entry.ops):
         raise ProtocolError("a limit is changed more than once")
-    if limits.get(_NOT_LIMITED, 0) is None:  # to remove what nobody can have set changes nothing
+    if limits.get(_NOT_LIMITED, 0) is None:  # This limit cannot be set, so removing it is a no-op.
         del limits[_NOT_LIMITED]
     return AlterQuotaRequest(names.get(_USER), names.get(_CLIENT_ID), limits)

@@ -1,5 +1,6 @@
-"""What settings do, for Kafka clients that show it, such as consoles: the docstrings of the settings, in
-Kafka's words."""
+"""The documentation of settings that DescribeConfigs returns. It is taken from the settings' docstrings and
+translated to Kafka's names.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from typing import Final
 from raftlog.config import BrokerConfig, Settings
 
 WITHOUT_LIMIT: Final = {"max.compaction.lag.ms": str(2**63 - 1)}
-"""How Kafka writes that there is no limit, where that is not -1."""
+"""The value that means "no limit" in Kafka, for the settings where it is not -1."""
 _PAGE: Final = re.compile(r" \(docs/[A-Z_]+\.md\)")
 _NAME: Final = re.compile(r":\w+:`([^`]+)`|`+([^`]+)`+")
 _OF_TOPICS: Final = {
@@ -33,12 +34,14 @@ _ONLY_KAFKAS: Final = {
     "delete.topic.enable": "Topics can be deleted.",
     "min.insync.replicas": "It is always a majority.",
 } | {name: f"Counts for topics without a {own} of their own." for name, own in _OF_TOPICS.items()}
-"""Settings that only Kafka's brokers have."""
+"""The documentation of the settings that only Kafka's brokers have."""
 
 
 @cache
 def docstrings(model: type) -> Mapping[str, str]:
-    """Field of a class -> the docstring below it. Empty where Python's sources are not installed."""
+    """Map each field of a class to the docstring below it. The result is empty if the Python source is not
+    installed.
+    """
     try:
         module = ast.parse(inspect.getsource(sys.modules[model.__module__]))
     except OSError:
@@ -56,7 +59,7 @@ def _documented(defined: ast.ClassDef) -> Iterator[tuple[str, str]]:
 
 @cache
 def setting_texts(model: type[Settings]) -> Mapping[str, str]:
-    """Kafka's name of a setting -> what it does."""
+    """Map the Kafka name of each of the model's settings to its documentation."""
     names = {own: own.replace("_", ".") for own in model.model_fields}
     names |= {own: name for name, own in model.kafka_names.items()}
     texts = {names[own]: _in_kafkas_words(text, names, names[own]) for own, text in docstrings(model).items()}

@@ -1,5 +1,6 @@
-"""DescribeConfigs, IncrementalAlterConfigs and AlterConfigs: settings of topics, brokers and share groups
-under Kafka's names."""
+"""DescribeConfigs, IncrementalAlterConfigs and AlterConfigs: the settings of topics, brokers and share
+groups, under Kafka's names.
+"""
 
 from __future__ import annotations
 
@@ -41,16 +42,18 @@ from raftlog.state.metadata_commands import ChangeGroupSettings
 TOPIC: Final = 2
 BROKER: Final = 4
 GROUP: Final = 32
-"""Types of resources."""
+"""Kafka's config resource types."""
 _GUARDED_BY: Final = {TOPIC: Resource.TOPIC, GROUP: Resource.GROUP}
-"""Type of a resource -> the resource in ACLs; the cluster for all others."""
+"""Maps a config resource type to the ACL resource type that protects it. All other types are protected by the
+cluster resource.
+"""
 _OF_TOPIC: Final = 1
 _OF_BROKER: Final = 4
 _DEFAULT: Final = 5
 _OF_GROUP: Final = 8
-"""Where a value comes from."""
+"""Kafka's ``config_source`` values, which say where a setting's value comes from."""
 _WITHOUT_PAUSE: Final = 50
-"""How many resources are described in one turn of the event loop."""
+"""How many resources are described before yielding to the event loop."""
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
 _KINDS: Final = {"boolean": 1, "string": 2, "int": 3, "long": 5, "double": 6, "list": 7}
 _TOPIC_KINDS: Final[dict[str, Kind]] = {
@@ -59,7 +62,7 @@ _TOPIC_KINDS: Final[dict[str, Kind]] = {
     "min.cleanable.dirty.ratio": "double",
     "segment.bytes": "int",
 }
-"""Types of topics' settings that Python's types do not tell."""
+"""The Kafka types of the topic settings whose type cannot be inferred from their Python value."""
 
 
 class Setting(NamedTuple):
@@ -73,26 +76,27 @@ class Setting(NamedTuple):
 
 
 def topic_settings(given: Mapping[str, Any], replicas: int = 1) -> Iterator[Setting]:
-    """All settings of a topic with so many replicas, of which these are set explicitly."""
+    """Yield all settings of a topic, given its explicit settings and its number of replicas."""
     config = TopicConfig.model_validate(given)
     yield from _own_settings(config, _TOPIC_KINDS)
     for name, stored in TopicConfig.kafka_stored.items():
         value, default = config.kafka_value(name), stored.default
-        if name == "min.insync.replicas":  # so many acknowledge a record
+        # Report the size of a majority, which is what acknowledges a record.
+        if name == "min.insync.replicas":
             default = str(replicas // 2 + 1)
             value = value if name in given else default
         yield Setting(name, value, default, name in given, stored.kind)
 
 
 def rows_of_new_topic(config: Mapping[str, Any]) -> Iterator[Row]:
-    """The settings that are set explicitly, for the response to CreateTopics."""
+    """Yield the explicitly set settings of a topic, as entries for the CreateTopics response."""
     for setting in sorted(topic_settings(config)):
         if setting.is_set:
             yield {"name": setting.name, "value": setting.value, "config_source": _OF_TOPIC}
 
 
 def _broker_settings(session: Session) -> Iterator[Setting]:
-    """The settings of a broker, and what Kafka's tools look for."""
+    """Yield this broker's settings, plus the Kafka broker settings that tools expect."""
     yield from _own_settings(session.config)
     host, port = session.leaders.kafka_addresses[session.broker_id]
     yield Setting("advertised.listeners", f"PLAINTEXT://{host}:{port}", "", True, "string")
@@ -113,7 +117,7 @@ def _broker_settings(session: Session) -> Iterator[Setting]:
 
 
 def _own_settings(config: Settings, kinds: Mapping[str, Kind] = MappingProxyType({})) -> Iterator[Setting]:
-    """The settings that raftlog has itself."""
+    """Yield the fields of a raftlog settings model, under Kafka's names."""
     kafka_names = {own: name for name, own in config.kafka_names.items()}
     for own, field in type(config).model_fields.items():
         name, value = kafka_names.get(own, own.replace("_", ".")), getattr(config, own)
@@ -126,7 +130,7 @@ def _own_settings(config: Settings, kinds: Mapping[str, Kind] = MappingProxyType
 
 
 def _text(value: Any) -> str:
-    """A value as Kafka writes it."""
+    """Format a setting's value in Kafka's notation."""
     if value is None:
         return "-1"
     return str(value).lower() if isinstance(value, bool) else str(value)
@@ -136,13 +140,14 @@ def _text(value: Any) -> str:
 
 
 async def describe_configs(session: Session, request: Any) -> list[Buffer]:
-    """Describe settings of topics and of this broker.
+    """Describe the settings of topics, share groups and this broker.
 
-    The response is written by hand: tools ask for those of all topics, and ``kio`` would hold up the broker.
+    The response is encoded by hand, because tools request the settings of all topics and ``kio`` would block
+    the broker.
     """
     writer = _Writer(request)
     resources = dict.fromkeys(request.resources)
-    rows = [I32.pack(0), length(len(resources), writer.is_flexible)]  # throttled for 0 ms
+    rows = [I32.pack(0), length(len(resources), writer.is_flexible)]  # The 0 is throttle_time_ms.
     for number, resource in enumerate(resources):
         if number % _WITHOUT_PAUSE == _WITHOUT_PAUSE - 1:
             await asyncio.sleep(0)
@@ -155,7 +160,9 @@ async def describe_configs(session: Session, request: Any) -> list[Buffer]:
 
 
 def _find_settings(session: Session, resource: Any) -> tuple[Iterable[Setting], int]:
-    """The settings of a resource, and where those come from that are no defaults."""
+    """Return the settings of a resource, and the ``config_source`` to report for those that are set
+    explicitly.
+    """
     kind, name = resource.resource_type, resource.resource_name
     _check_permission(session, Operation.DESCRIBE_CONFIGS, resource)
     if kind == TOPIC:
@@ -169,7 +176,7 @@ def _find_settings(session: Session, resource: Any) -> tuple[Iterable[Setting], 
         rows = (Setting(*row[:3], row[0] in given, row[3]) for row in setting_rows(given))
         return rows, _OF_GROUP
     if kind == BROKER and name == "":
-        return (), 0  # no setting can be changed for all brokers
+        return (), 0  # There are no dynamic cluster-wide broker settings.
     if kind == BROKER and name == str(session.broker_id):
         return _broker_settings(session), _OF_BROKER
     if kind == BROKER:
@@ -183,13 +190,13 @@ def _check_group(name: str) -> None:
 
 
 def _check_permission(session: Session, operation: Operation, resource: Any) -> None:
-    """Raise PermissionDenied if the client may not do that to the settings of this resource."""
+    """Raise PermissionDenied if the client may not perform ``operation`` on the settings of this resource."""
     kind = _GUARDED_BY.get(resource.resource_type, Resource.CLUSTER)
     session.check(operation, kind, CLUSTER_NAME if kind is Resource.CLUSTER else resource.resource_name)
 
 
 class _Writer:
-    """Writes parts of the response in the version of its request."""
+    """Encodes parts of a DescribeConfigs response in the version of its request."""
 
     def __init__(self, request: Any) -> None:
         self._version: int = request.__version__
@@ -201,8 +208,7 @@ class _Writer:
     def resource(
         self, resource: Any, settings: Iterable[Setting], source: int, error: RaftlogError | None = None
     ) -> bytes:
-        """The row of one resource, with those of its settings that are asked for, in the order of their
-        names."""
+        """Encode the entry for one resource, with the requested settings sorted by name."""
         flexible, wanted = self.is_flexible, resource.configuration_keys
         rows = [
             self._setting(setting, source)
@@ -240,7 +246,7 @@ class _Writer:
 
 
 def _meanings(source: int) -> Mapping[str, str]:
-    """What the settings of a kind of resources do."""
+    """Return the documentation of each setting, for the kind of resource that ``source`` stands for."""
     if source == _OF_GROUP:
         return MEANINGS
     return setting_texts(BrokerConfig if source == _OF_BROKER else TopicConfig)
@@ -250,7 +256,7 @@ def _meanings(source: int) -> Mapping[str, str]:
 
 
 async def incremental_alter_configs(session: Session, request: Any) -> Any:
-    """Change single settings of topics and share groups."""
+    """Change individual settings of topics and share groups."""
 
     def changes(topic: Topic, configs: Collection[Any]) -> dict[str, str | None]:
         return {each.name: _changed_value(topic, each) for each in configs}
@@ -259,7 +265,9 @@ async def incremental_alter_configs(session: Session, request: Any) -> Any:
 
 
 async def alter_configs(session: Session, request: Any) -> Any:
-    """Replace all settings of topics and share groups. The others get their defaults."""
+    """Replace all settings of topics and share groups. Settings that the request omits are reset to their
+    defaults.
+    """
 
     def changes(_topic: Topic, configs: Collection[Any]) -> dict[str, str | None]:
         return {each.name: each.value for each in configs}
@@ -297,7 +305,8 @@ async def _alter(
         topic = session.image.topic(name)
         check_reserved(name, internal=False)
         changed = changes(topic, resource.configs)
-        plan_change(session.image, topic, changed, replace)  # raises what the leader would raise
+        # Validate locally, which raises the same errors as the leader would.
+        plan_change(session.image, topic, changed, replace)
         if not request.validate_only:
             change = ConfigureTopicRequest(name, changed, replace)
             await change_metadata(session, change, CHANGE_TIMEOUT_S)
@@ -310,7 +319,9 @@ async def _alter(
 
 
 def _check_room(session: Session, group: str, changes: Mapping[str, str | None]) -> None:
-    """Raise ConfigError if a user who has given settings to many groups wants to use up the last ones."""
+    """Raise ConfigError if only the reserved slots for group settings are left, and this user can already
+    configure many of the groups that have settings.
+    """
     known = session.image.group_settings
     is_new = group not in known and any(value is not None for value in changes.values())
     if (
@@ -324,7 +335,9 @@ def _check_room(session: Session, group: str, changes: Mapping[str, str | None])
 
 
 def _group_changes(configs: Iterable[Any], *, replace: bool) -> dict[str, str | None]:
-    """Setting of a group -> what it is to be; None: its default."""
+    """Validate the changes to a group's settings, and return the new values by name. None resets a setting to
+    its default.
+    """
     changes: dict[str, str | None] = dict.fromkeys(DEFAULTS) if replace else {}
     for each in configs:
         operation = getattr(each, "config_operation", _SET)
@@ -346,8 +359,11 @@ def _settings_by_name(session: Session, resource: Any) -> Iterator[tuple[str, Se
 
 
 def _check_unchanged(settings: Mapping[str, Setting], configs: Iterable[Any]) -> None:
-    """Raise unless a change leaves a broker's settings as they are: tools remove throttles that nobody has
-    set, and write back what they have read."""
+    """Raise ProtocolError unless the request leaves the broker's settings unchanged.
+
+    No-op changes are allowed because tools remove throttles that were never set, and write back the values
+    that they have read.
+    """
     for each in configs:
         known = settings.get(each.name)
         if getattr(each, "config_operation", _SET) == _DELETE or each.value is None:
@@ -367,7 +383,9 @@ def _check_names(configs: Iterable[Any]) -> None:
 
 
 def _changed_value(topic: Topic, change: Any) -> str | None:
-    """What a setting is to be; None: its default."""
+    """Return the new value of a topic setting after an incremental change, or None to reset it to its
+    default.
+    """
     operation, name, value = change.config_operation, change.name, change.value
     if operation == _DELETE:
         return None

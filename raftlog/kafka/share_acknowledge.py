@@ -1,7 +1,7 @@
-"""ShareAcknowledge (KIP-932): what members of share groups have done with their records.
+"""ShareAcknowledge (KIP-932): members of share groups accept, release, reject or renew their records.
 
-A request has batches of offsets, each with one type for all of them or one for each. What it says about a
-partition counts as a whole or not at all. ShareFetch may carry the same.
+A request has ranges of offsets, each with either one acknowledgement type for the whole range or one per
+offset. The acknowledgements of a partition are applied atomically. ShareFetch may carry acknowledgements too.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from raftlog.security.acls import Operation, Resource
 
 _GAP, _ACCEPT, _RELEASE, _REJECT, _RENEW = range(5)
 _RENEWS_SINCE: Final = 2
-"""The first version that knows renewals (KIP-1222)."""
+"""The first version that supports lock renewals (KIP-1222)."""
 
 
 class Outcome(NamedTuple):
-    """What became of the acknowledgements of one partition."""
+    """The result of applying the acknowledgements of one partition."""
 
     code: ErrorCode = ErrorCode.none
     message: str | None = None
@@ -60,14 +60,17 @@ Outcomes: TypeAlias = Mapping[Place, Outcome]
 
 
 class _Named:
-    """A topic of a request, for functions that look for its name or id."""
+    """Wraps a topic id to look like a topic entry of a request, for the lookup functions in
+    ``partitions``.
+    """
 
     def __init__(self, topic_id: bytes) -> None:
         self.topic_id = UUID(bytes=topic_id)
 
 
 def find_leader(session: Session, place: Place) -> PartitionReplica:
-    """This broker's replica of a partition that a member reads; it leads.
+    """Return this broker's replica of a partition, after checking that the member may read it and that the
+    replica is the leader.
 
     Raises:
         PermissionDenied, UnknownTopic, UnknownPartition, UnknownReplica, NotLeader, InvalidTopic.
@@ -75,7 +78,8 @@ def find_leader(session: Session, place: Place) -> PartitionReplica:
     topic_id, partition = place
     topic = session.image.topic_by_id(topic_id)
     if topic is not None and session.refusal(Operation.READ, Resource.TOPIC, topic.name) is not None:
-        message = f"{session.client.principal} may not read this topic"  # whose name may be a secret
+        # Omit the topic's name, which the client may not be allowed to know.
+        message = f"{session.client.principal} may not read this topic"
         raise PermissionDenied(message, resource=Resource.TOPIC.name)
     replica = find_replica(session, _Named(topic_id), partition)
     replica.check_leading()
@@ -83,39 +87,41 @@ def find_leader(session: Session, place: Place) -> PartitionReplica:
 
 
 def leading_error(error: RaftlogError) -> ErrorCode:
-    """The code for an error of :func:`find_leader`, and of what is then asked of the leader."""
+    """Return the Kafka error code for an error from :func:`find_leader`, or from an operation on the leader
+    replica.
+    """
     if isinstance(error, UnknownTopic):
         return ErrorCode.unknown_topic_id
     if isinstance(error, InvalidTopic):
-        return ErrorCode.topic_authorization_failed  # it is internal
+        return ErrorCode.topic_authorization_failed  # The topic is internal.
     if isinstance(error, LeadershipLost):
         return ErrorCode.not_leader_or_follower
     return error_code(error)
 
 
 def endpoints(session: Session, leaders: Iterable[int]) -> list[dict[str, Any]]:
-    """Where these brokers are."""
+    """Return the ``node_endpoints`` entries (id, host and port) for the given brokers."""
     addresses = session.leaders.kafka_addresses
     found = sorted({each for each in leaders if each in addresses})
     return [{"node_id": each, "host": addresses[each][0], "port": addresses[each][1]} for each in found]
 
 
 class Acknowledgements:
-    """What a member says about the records of one partition.
+    """A member's parsed acknowledgements for one partition.
 
     Args:
-        batches: of the request.
-        renews: whether it may say that the member needs more time.
+        batches: the acknowledgement batches from the request.
+        renews: whether the request may contain lock renewals.
 
     Raises:
-        GroupRefusal: it makes no sense.
+        GroupRefusal: the batches are malformed.
     """
 
     __slots__ = ("done", "rejected", "released", "renewed")
 
     def __init__(self, batches: Iterable[Any], *, renews: bool) -> None:
         self.done = Runs()
-        """Those that are accepted or rejected, and offsets without a record."""
+        """The offsets that are finished: accepted or rejected records, and gaps without a record."""
         self.rejected = Runs()
         self.released = Runs()
         self.renewed = Runs()
@@ -146,13 +152,16 @@ class Acknowledgements:
 
     @property
     def named(self) -> Runs:
-        """All of them."""
+        """All offsets that the acknowledgements mention."""
         return Runs(sorted([*self.done, *self.released, *self.renewed]))
 
 
 async def acknowledge(session: Session, share: ShareSession, request: Any) -> Outcomes:
-    """Carry out the acknowledgements of a request. What they change is decided before the first wait, unless
-    a cut of the cluster is being made, or dead letters are written first."""
+    """Apply the acknowledgements of a request, and return the outcome for each partition.
+
+    The changes are decided before the first wait, unless an archive cut (cluster snapshot) is in progress or
+    dead letters must be written first.
+    """
     renews = request.__version__ >= _RENEWS_SINCE and request.is_renew_ack
     settings = GroupSettings(session.image.group_settings.get(share.group_id, {}))
     named = {
@@ -161,7 +170,8 @@ async def acknowledge(session: Session, share: ShareSession, request: Any) -> Ou
         for row in topic.partitions
         if row.acknowledgement_batches
     }
-    if named and session.cut_part.is_held:  # as with all that finishes tasks
+    # Like every request that settles tasks, wait while an archive cut (cluster snapshot) is being taken.
+    if named and session.cut_part.is_held:
         await session.cut_part.released()
     waiting: dict[Place, asyncio.Future[Any]] = {}
     outcomes: dict[Place, Outcome] = {}
@@ -188,7 +198,9 @@ async def acknowledge(session: Session, share: ShareSession, request: Any) -> Ou
 async def _write_letters_of_rejected(
     session: Session, share: ShareSession, place: Place, said: Acknowledgements
 ) -> None:
-    """Write the dead letters of the rejected records, unless what is said does not count."""
+    """Write dead letters for the rejected records, unless the member no longer holds all the records that it
+    acknowledges.
+    """
     replica = find_leader(session, place)
     queue = replica.queues.get(share.group_id)
     if queue is None:
@@ -196,7 +208,7 @@ async def _write_letters_of_rejected(
     try:
         queue.check_held(share.member_id, said.named)
     except TaskLost:
-        return  # the member is told so next
+        return  # _settle reports this error to the member.
     found = said.rejected.common(queue.leases.get(share.member_id, Runs()))
     if found:
         await write_letters(session, share.group_id, replica, found, REJECTED)
@@ -212,7 +224,7 @@ def _settle(
 
     def done(refused: Any, error: RaftlogError | None) -> None:
         if answered.done():
-            return  # the client has gone
+            return  # The client has disconnected.
         if error is not None:
             answered.set_exception(error)
         else:
@@ -234,7 +246,7 @@ def _outcome(error: RaftlogError) -> Outcome:
 
 
 async def share_acknowledge(session: Session, request: Any) -> Any:
-    """Take the acknowledgements of a member."""
+    """Apply a member's acknowledgements."""
     sessions, epoch = sessions_of(session), request.share_session_epoch
     try:
         check_member(session, request.group_id, request.member_id)
@@ -266,5 +278,5 @@ async def share_acknowledge(session: Session, request: Any) -> Any:
 
 
 def session_error(error: RaftlogError) -> ErrorCode:
-    """The code for an error of a whole request of a member."""
+    """Return the Kafka error code for an error that fails a member's whole request."""
     return group_error(error) if isinstance(error, GroupRefusal) else error_code(error)

@@ -1,11 +1,12 @@
-"""ShareFetch (KIP-932): gives the records of a queue to the members of a share group, each to one of them.
+"""ShareFetch (KIP-932): delivers the records of a queue to the members of a share group, each record to one
+member.
 
-The answer has whole batches, and says which of their offsets the member has *acquired*, and how often these
-were given to somebody. With ``share.acquire.mode=batch_optimized`` it gets whole batches, too, and so perhaps
-more records than it asks for, unless that is more than its part (``share_parts.py``).
+The response contains whole batches, and lists which of their offsets the member has *acquired* and how often
+each has been delivered. With ``share.acquire.mode=batch_optimized`` the member also acquires whole batches,
+so it may get more records than it requested, up to its fair share (``share_parts.py``).
 
-A request waits until there are records, the client's time is up, or another request comes behind it. It may
-also carry acknowledgements, which count before the member gets new records.
+A request waits until there are records, the client's wait time expires, or another request arrives on the
+connection. It may also carry acknowledgements, which are applied before the member gets new records.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ from raftlog.security.client_quotas import FETCHED
 from raftlog.state.queues import OpenQueue
 
 _ERROR_PAUSE_S: Final = 0.1
-"""A request that waits although some partitions have errors looks again after this time."""
+"""The backoff before a waiting request checks its partitions again, if some of them had errors."""
 _RECORD_LIMIT: Final = 1
 _ACQUIRED: Final = struct.Struct(">qqh")
 _MEMBERS_KNOW: Final = frozenset(
@@ -72,16 +73,16 @@ _MEMBERS_KNOW: Final = frozenset(
 
 
 class _Row(NamedTuple):
-    """A partition of the answer."""
+    """The result for one partition in a ShareFetch response."""
 
     code: ErrorCode = ErrorCode.none
     records: Sequence[Buffer] = ()
     acquired: Sequence[tuple[int, int, int]] = ()
-    """(first offset, last offset, how often they were given to somebody)."""
+    """The acquired ranges, as (first offset, last offset, delivery count)."""
 
 
 async def share_fetch(session: Session, request: Any) -> Any:
-    """Give records to a member of a share group, and take its acknowledgements."""
+    """Apply a member's acknowledgements, and deliver new records to it."""
     sessions, epoch = sessions_of(session), request.share_session_epoch
     try:
         check_member(session, request.group_id, request.member_id)
@@ -103,7 +104,8 @@ async def share_fetch(session: Session, request: Any) -> Any:
     for place in places_of(request.forgotten_topics_data if epoch != OPEN_EPOCH else ()):
         share.places.pop(place, None)
     outcomes = asyncio.ensure_future(acknowledge(session, share, request))
-    await asyncio.sleep(0)  # what the member releases may come back to it
+    # Let the acknowledgements run first, so that released records can be delivered again in this response.
+    await asyncio.sleep(0)
     rows: dict[Place, _Row] = {}
     if epoch != CLOSE_EPOCH and not is_renewal:
         rows = await _Taking(session, share, request).take()
@@ -114,7 +116,7 @@ async def share_fetch(session: Session, request: Any) -> Any:
 
 
 class _Taking:
-    """One request for records."""
+    """Acquires the records for one ShareFetch request."""
 
     def __init__(self, session: Session, share: ShareSession, request: Any) -> None:
         self._session = session
@@ -126,7 +128,7 @@ class _Taking:
         self._batch_size = request.batch_size
         self._fills = getattr(request, "share_acquire_mode", 0) != _RECORD_LIMIT
         self._is_empty = True
-        """The answer has no records yet."""
+        """True while the response has no records."""
         self._loop = asyncio.get_running_loop()
         self._end = self._loop.time() + min(request.max_wait.total_seconds(), WAIT_MS_MAX / 1000)
         self._woken: asyncio.Future[None] = self._loop.create_future()
@@ -134,17 +136,17 @@ class _Taking:
         self._queues: set[TaskQueue] = set()
 
     def wake(self) -> None:
-        """There may be records, or the wait ends for another reason."""
+        """End the wait, because records may be available, the time is up, or another request has arrived."""
         if not self._woken.done():
             self._woken.set_result(None)
 
     def moved(self) -> None:
-        """A partition has another leader, or its queue begins anew."""
+        """Force a new scan of the partitions, because one has a new leader or its queue was reset."""
         self._must_look = True
         self.wake()
 
     async def take(self) -> dict[Place, _Row]:
-        """Wait for records, and acquire them. Errors of some partitions do not end the wait for others."""
+        """Wait for records and acquire them. Errors in some partitions do not end the wait for the others."""
         if self._records_left <= 0 or self._bytes_left <= 0:
             return dict(self._find_errors())
         followed = self._session.followed
@@ -162,7 +164,9 @@ class _Taking:
                         or len(rows) == len(self._share.places)
                     ):
                         return rows
-                    if rows:  # who fails to read a record gives it back, and that wakes whoever waits
+                    # Back off after errors. A failed read releases its records, which wakes all waiters, so
+                    # this loop would otherwise spin.
+                    if rows:
                         await asyncio.wait([followed], timeout=_ERROR_PAUSE_S)
                 timer = self._loop.call_at(self._end, self.wake)
                 try:
@@ -186,7 +190,9 @@ class _Taking:
         self.wake()
 
     async def _look(self, *, is_late: bool) -> dict[Place, _Row]:
-        """Acquire what is there, if it is enough. Returns the partitions with records or errors."""
+        """Acquire the available records if they reach ``min_bytes``, or if the wait is over. Return the
+        partitions that have records or errors.
+        """
         rows: dict[Place, _Row] = {}
         found: list[tuple[Place, PartitionReplica, Deliveries]] = []
         for place in list(self._share.places):
@@ -220,13 +226,16 @@ class _Taking:
             if row is None:
                 continue
             rows[place] = row
-            if place in self._share.places:  # the others have their turn first next time
+            # Move this partition to the end, so that the others go first next time.
+            if place in self._share.places:
                 del self._share.places[place]
                 self._share.places[place] = None
         return rows
 
     async def _open(self, replica: PartitionReplica, place: Place) -> Deliveries:
-        """The group's queue in this partition. If there is none, it begins where the group's settings say."""
+        """Return the group's queue in this partition, creating it at the offset given by the group's settings
+        if it does not exist.
+        """
         group_id, session = self._share.group_id, self._session
         queue = self._share.queue(place[0], self._session.client_id)
         self._queues.add(queue)
@@ -237,14 +246,15 @@ class _Taking:
 
             def done(_: Any, error: RaftlogError | None) -> None:
                 if opened.done():
-                    return  # the client has gone
+                    return  # The client has disconnected.
                 if error is None:
                     opened.set_result(None)
                 else:
                     opened.set_exception(error)
 
             QueueRights(session.access, session.client).check_room(replica)
-            command = OpenQueue(group_id, start, keeps=False, moves=False)  # an existing one stays as it is
+            # This leaves an existing queue unchanged.
+            command = OpenQueue(group_id, start, keeps=False, moves=False)
             refusal = replica.check_leading().check_command(command)
             if refusal is not None:
                 raise refusal
@@ -277,10 +287,10 @@ class _Taking:
         given = await queue.give(member_id, room.wanted, self._bytes_left, settings.lock_ms, terms)
         if given is None:
             return None
-        if self._share.is_over:  # the member has gone meanwhile
+        if self._share.is_over:  # The share session ended during the read.
             queue.take_back(member_id, given.tasks)
             return None
-        if given.tasks.size > room.most:  # the rest of the last batch is for others
+        if given.tasks.size > room.most:  # Leave the rest of the last batch to other members.
             kept = given.tasks.first(room.most)
             queue.take_back(member_id, given.tasks.without(kept))
             given = given._replace(tasks=kept)
@@ -295,8 +305,11 @@ class _Taking:
         return _Row(ErrorCode.none, records, list(self._ranges(given, records)))
 
     def _ranges(self, given: Given, records: Sequence[Buffer]) -> Iterator[tuple[int, int, int]]:
-        """What was acquired, in ranges of the same count. Clients acknowledge a range at once, so a long one
-        ends with a batch when it has as many records as the client wants."""
+        """Yield the acquired offsets as ranges with the same delivery count.
+
+        Clients acknowledge a range as a whole, so a range is split at a batch boundary once it reaches the
+        client's ``batch_size``.
+        """
         failed = dict(given.failed)
         ends = {BatchHeader.parse(each).next_offset for each in records} if self._fills else set()
         cuts = sorted({*ends, *failed, *(offset + 1 for offset in failed)})
@@ -319,7 +332,7 @@ def _reading_error(error: RaftlogError) -> ErrorCode:
 def _encode(
     session: Session, share: ShareSession, rows: dict[Place, _Row], outcomes: Outcomes
 ) -> list[Buffer]:
-    """The response, written by hand so that records are not copied."""
+    """Encode the response by hand, so that the records are not copied."""
     settings = GroupSettings(session.image.group_settings.get(share.group_id, {}))
     head = bytearray(I32.pack(session.throttle_ms()) + I16.pack(0) + text(None, True))
     head += I32.pack(settings.lock_ms)

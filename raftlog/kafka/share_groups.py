@@ -1,8 +1,8 @@
-"""Share groups (KIP-932) for their members and for tools: ShareGroupHeartbeat, ShareGroupDescribe, and the
-offsets from which a group has something to do.
+"""Share group (KIP-932) requests from members and tools: ShareGroupHeartbeat, ShareGroupDescribe, and the
+requests for a group's start offsets.
 
-A share group is a queue of tasks, which native workers may use at the same time. It exists as long as a
-partition has the queue, or somebody is a member.
+A share group is a raftlog task queue, which native workers may use at the same time. The group exists as long
+as a partition has its queue or it has a member.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _UNKNOWN: Final = -1
 
 
 async def share_group_heartbeat(session: Session, request: Any) -> Any:
-    """A member joins, stays or leaves."""
+    """Handle a heartbeat with which a member joins, stays in or leaves a share group."""
     topics = request.subscribed_topic_names
     try:
         check_member(session, request.group_id, request.member_id)
@@ -104,7 +104,7 @@ async def share_group_describe(session: Session, request: Any) -> Any:
 
 
 async def _find(session: Session, group_id: str) -> ShareGroup:
-    """A share group, which may have no members.
+    """Return a share group, which may have no members.
 
     Raises:
         NotLeader: another broker is the coordinator.
@@ -150,7 +150,7 @@ def _describe(session: Session, group: ShareGroup) -> dict[str, Any]:
 
 
 async def describe_share_group_offsets(session: Session, request: Any) -> Any:
-    """Say from which offset on groups have something to do, and how much that is."""
+    """Return the start offset (the first unfinished record) and the lag of share groups in each partition."""
 
     async def describe(group: Any) -> dict[str, Any]:
         group_id = group.group_id
@@ -176,7 +176,7 @@ async def describe_share_group_offsets(session: Session, request: Any) -> Any:
 
 
 def _all_partitions(session: Session, names: Iterable[str]) -> list[tuple[str, Sequence[int]]]:
-    """The topics of these names that are there, and that the client may see."""
+    """Return (name, all partitions) for each named topic that exists and that the client may describe."""
     topics = session.image.topics
     return [
         (name, range(len(topics[name].partitions)))
@@ -225,7 +225,7 @@ def _describe_partition(
 
 
 async def alter_share_group_offsets(session: Session, request: Any) -> Any:
-    """Let a group without members begin anew, at these offsets."""
+    """Reset an empty share group to the given start offsets."""
     group_id = request.group_id
     try:
         check_level(session, group_id)
@@ -279,7 +279,7 @@ def _check_empty(session: Session, group_id: str) -> None:
 
 
 async def delete_share_group_offsets(session: Session, request: Any) -> Any:
-    """Let a group without members forget topics."""
+    """Delete an empty share group's state for the given topics."""
     group_id = request.group_id
     try:
         check_level(session, group_id)
@@ -300,7 +300,8 @@ async def delete_share_group_offsets(session: Session, request: Any) -> Any:
             found = queues.get(session.image.topic(topic.topic_name).topic_id)
             if found is None:
                 raise UnknownPartition(f"group {group_id!r} does not use topic {topic.topic_name!r}")
-            del queues[found[0].topic_id]  # once, however often it is named
+            # Delete the topic's queues only once, even if the request repeats the topic.
+            del queues[found[0].topic_id]
             await delete_queues(session, found)
         except RaftlogError as error:
             return {**row, "error_code": error_code(error), "error_message": str(error)}

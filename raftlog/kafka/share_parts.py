@@ -1,8 +1,10 @@
-"""How many records a member of a share group may get, so that the others, and native workers, get some, too.
+"""Limits each member of a share group to a fair share of the records, so that other members and native
+workers get some too.
 
-A limit for one request would not do: librdkafka asks again until it has ``max.poll.records``. So it is one
-for what the member holds: an equal part of the records of a topic that are free or held at this broker, and
-of the locks of a partition. Whoever holds nothing always gets something.
+A per-request limit would not work, because librdkafka keeps fetching until it has ``max.poll.records``. The
+limit therefore applies to what a member holds. It gets an equal share of a topic's records that are available
+or held at this broker, and an equal share of each partition's locks. A member that holds nothing always gets
+something.
 """
 
 from __future__ import annotations
@@ -18,18 +20,18 @@ from raftlog.record.runs import OFFSET_MAX
 
 
 class Room(NamedTuple):
-    """For records of one partition."""
+    """How many records of one partition a member may acquire."""
 
     wanted: int
     most: int
-    """With the rest of the last batch."""
+    """The hard limit, which applies when the records are rounded up to the end of the last batch."""
 
 
 class MemberPart:
-    """What is left of a member's part of one topic.
+    """The remainder of a member's fair share of one topic.
 
     Attributes:
-        left: so many records it may still get.
+        left: how many more records the member may acquire.
     """
 
     def __init__(self, member_id: str, members: int, left: int) -> None:
@@ -41,14 +43,18 @@ class MemberPart:
     async def find(
         cls, member_id: str, queue: TaskQueue, partitions: Sequence[Deliveries], wanted: int
     ) -> MemberPart:
-        """The part of a member that wants so many records of these partitions of the queue."""
+        """Compute the fair share of a member that requests ``wanted`` records from these partitions of the
+        queue.
+        """
         workers = len(queue.workers)
         if workers < 2:
             return cls(member_id, 1, OFFSET_MAX)
         plenty = wanted * workers
-        for partition in partitions:  # offsets that nobody has looked at may be delayed tasks, or none
+        # Scan ahead first, because unscanned offsets may be delayed tasks or no tasks at all.
+        for partition in partitions:
             if plenty > 0:
-                with suppress(RaftlogError):  # the member is told when it is given records there
+                # The member gets the error later, when it acquires records from this partition.
+                with suppress(RaftlogError):
                     await partition.look(plenty)
                 plenty -= partition.free
         part = _part_of(sum(each.available + each.held for each in partitions), workers)
@@ -56,7 +62,9 @@ class MemberPart:
         return cls(member_id, max(len(queue.members), 1), part - held)
 
     def room(self, partition: Deliveries, wanted: int, locks_max: int) -> Room:
-        """How many it may get there, if all members together may have ``locks_max``."""
+        """Return how many records the member may acquire in a partition, where all members together may hold
+        ``locks_max``.
+        """
         locks = _part_of(locks_max, self._members)
         free_locks = min(locks_max - partition.counted, locks - _count_held(partition, self._member_id))
         most = self.left if self._members == 1 else min(self.left, locks)

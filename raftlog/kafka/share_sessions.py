@@ -1,8 +1,9 @@
-"""Share sessions (KIP-932): which partitions a member of a share group reads at this broker.
+"""Share sessions (KIP-932), which track the partitions that a share group member reads at this broker.
 
-A member opens a session at each broker with the epoch 0. Each further request has the next epoch, and names
-only what has changed. The epoch -1 closes the session. It also ends with its connection, and then others get
-the records that the member had. A session is its user's: another one who names the member finds none.
+A member opens a session at each broker with epoch 0. Each later request has the next epoch, and lists only
+what has changed. Epoch -1 closes the session. A session also ends with its connection, and the member's
+records are then released to other members. A session belongs to the user who opened it, so another user who
+sends the same member id does not find it.
 """
 
 from __future__ import annotations
@@ -25,20 +26,20 @@ OPEN_EPOCH: Final = 0
 CLOSE_EPOCH: Final = -1
 _EPOCH_MAX: Final = 2**31 - 1
 _SESSIONS_MAX: Final = 2_000
-"""On one broker, as in Kafka."""
+"""The maximum number of share sessions on one broker, as in Kafka."""
 _MEMBER_CHARS_MAX: Final = 36
 
 Place: TypeAlias = tuple[bytes, int]
-"""(topic id, partition)."""
+"""Identifies a partition as (topic id, partition number)."""
 
 
 def check_member(session: Session, group_id: str, member_id: str) -> None:
-    """Check what all requests of members have in common.
+    """Run the checks that apply to every request from a share group member.
 
     Raises:
-        NeedsUpgrade: there can be no queues yet.
-        PermissionDenied: the client may not read as this group.
-        ProtocolError: there is no such member.
+        NeedsUpgrade: the cluster's feature level does not support queues yet.
+        PermissionDenied: the client does not have READ permission on the group.
+        ProtocolError: the member id is empty or too long.
     """
     check_level(session, group_id)
     session.check(Operation.READ, Resource.GROUP, group_id or "")
@@ -47,19 +48,19 @@ def check_member(session: Session, group_id: str, member_id: str) -> None:
 
 
 def check_level(session: Session, group_id: str) -> None:
-    """Raise NeedsUpgrade unless all brokers know queues of tasks."""
+    """Raise NeedsUpgrade unless the cluster's feature level supports task queues."""
     upgrade = needs_upgrade(DeleteQueue(group_id), session.feature_level)
     if upgrade is not None:
         raise upgrade
 
 
 class ShareSession:
-    """A member at this broker.
+    """One member's share session at this broker.
 
     Attributes:
-        epoch: of its next request.
-        places: the partitions from which it wants records, those without news for longest first.
-        is_over: its records were given to others.
+        epoch: the epoch that the member's next request must have.
+        places: the partitions that the member reads, least recently served first.
+        is_over: whether the session has ended or been replaced, so that it must not acquire more records.
     """
 
     def __init__(self, queues: TaskQueues, principal: str, group_id: str, member_id: str) -> None:
@@ -71,10 +72,10 @@ class ShareSession:
         self.member_id: Final = member_id
         self._queues = queues
         self._joined: dict[bytes, TaskQueue] = {}
-        """Topic id -> the queue from which the member has got records."""
+        """Maps topic ids to the queues that the member has joined."""
 
     def queue(self, topic_id: bytes, client_id: str) -> TaskQueue:
-        """The group's queue of a topic, in which the member is a worker from now on."""
+        """Return the group's queue for a topic, and register the member as one of its workers."""
         queue = self._queues.queue(topic_id, self.group_id)
         if not self.is_over:
             queue.members[self.member_id] = client_id
@@ -82,13 +83,16 @@ class ShareSession:
         return queue
 
     def follow(self, before: ShareSession) -> None:
-        """Take over from the member's last session: it still has the records. What a request of that session
-        would get now does not reach the member."""
+        """Take over from the member's previous session, keeping the records that the member holds.
+
+        The previous session is marked as over, because records acquired by its pending requests would never
+        reach the member.
+        """
         self._joined = before._joined
         before.is_over = True
 
     def end(self) -> None:
-        """Others get the member's records."""
+        """End the session, and release the member's records to other workers."""
         self.is_over = True
         for queue in self._joined.values():
             queue.leave(self.member_id)
@@ -99,15 +103,15 @@ class ShareSessions:
 
     def __init__(self) -> None:
         self._sessions: dict[tuple[str, str, str], ShareSession] = {}
-        """By user, group and member."""
+        """The open sessions, keyed by (principal, group id, member id)."""
         self._counts = Counter[str]()
-        """By user."""
+        """The number of open sessions of each principal."""
 
     def follow(self, session: Session, request: Any, epoch: int) -> ShareSession:
-        """The session of a request. Its epoch is the next one afterwards.
+        """Return the existing session for a request, and advance its epoch.
 
         Raises:
-            GroupRefusal: there is none, or it has another epoch.
+            GroupRefusal: the session does not exist, or the request has the wrong epoch.
         """
         found = self._sessions.get((session.client.principal, request.group_id, request.member_id))
         if found is None:
@@ -121,10 +125,10 @@ class ShareSessions:
         return found
 
     def open(self, session: Session, request: Any) -> ShareSession:
-        """Open a session, in place of the one that the member had.
+        """Open a session, replacing the member's previous one.
 
         Raises:
-            GroupRefusal: there are too many.
+            GroupRefusal: the broker has too many sessions.
         """
         principal = session.client.principal
         key = principal, request.group_id, request.member_id
@@ -152,25 +156,25 @@ class ShareSessions:
             raise refusal("share_session_limit_reached", f"a broker has at most {_SESSIONS_MAX} of them")
 
     def close(self, share: ShareSession) -> None:
-        """The member is gone."""
+        """Remove a session, and release the member's records."""
         if self._sessions.pop((share.principal, share.group_id, share.member_id), None) is not None:
             self._counts -= Counter([share.principal])
         share.end()
 
 
 def sessions_of(session: Session) -> ShareSessions:
-    """The share sessions of this broker."""
+    """Return this broker's share sessions."""
     found: ShareSessions = session.shared.setdefault(ShareSessions, ShareSessions())
     return found
 
 
 def places_of(topics: Iterable[Any]) -> Iterable[Place]:
-    """The partitions that a request names."""
+    """Yield (topic id, partition) for each partition that a request lists."""
     for topic in topics:
         for partition in topic.partitions:
             yield id_of(topic), getattr(partition, "partition_index", partition)
 
 
 def id_of(topic: Any) -> bytes:
-    """The id of a topic in a request."""
+    """Return the id of a topic in a request as bytes. A null id becomes 16 zero bytes."""
     return bytes(16) if topic.topic_id is None else topic.topic_id.bytes

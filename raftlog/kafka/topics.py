@@ -1,7 +1,7 @@
-"""CreateTopics, DeleteTopics, CreatePartitions and DeleteRecords.
+"""Handlers for CreateTopics, DeleteTopics, CreatePartitions and DeleteRecords.
 
-Each topic of a request succeeds or fails by itself. DeleteRecords goes to the leaders of the partitions; the
-other requests may go to any broker.
+Each topic in a request succeeds or fails independently. Clients send DeleteRecords to the partitions'
+leaders, and may send the other requests to any broker.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ _AUTO_REPLICATION: Final = 0
 
 
 def _refusal(code: ErrorCode, message: str) -> Row:
-    """For codes that no error of raftlog stands for."""
+    """Return the error fields for a Kafka error code that has no corresponding raftlog error."""
     return {"error_code": code, "error_message": message}
 
 
 def _countdown(request: Any) -> Callable[[], float]:
-    """Returns how many seconds are left of those that the client allows for the whole request."""
+    """Return a function that reports how many seconds of the request's timeout are left."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + request.timeout.total_seconds()
     return lambda: deadline - loop.time()
@@ -56,7 +56,7 @@ def _countdown(request: Any) -> Callable[[], float]:
 
 
 async def create_topics(session: Session, request: Any) -> Any:
-    """Create topics, or check whether that would succeed."""
+    """Create topics, or only validate the request if ``validate_only`` is set."""
     time_left = _countdown(request)
 
     async def create(wanted: Any) -> Row:
@@ -103,9 +103,12 @@ async def create_topics(session: Session, request: Any) -> Any:
 
 
 def _with_flush(config: dict[str, str]) -> dict[str, str]:
-    """Let Kafka's settings choose when records are synced. Who gives ``flush.ms`` alone wants them synced
-    within that time, and acknowledged before. Who gives a number as ``flush.messages`` asks for more, and so
-    does who gives neither."""
+    """Derive raftlog's ``flush`` mode from Kafka's flush settings.
+
+    A client that sets only ``flush.ms`` wants records to be acknowledged first and synced within that time,
+    so it gets "interval". A client that sets a number for ``flush.messages``, or sets neither, gets the
+    stronger default.
+    """
     interval = config.get("flush.ms", "")
     others = {name: value for name, value in config.items() if (name, value) != ("flush.messages", NEVER)}
     if "flush" in config or "flush.messages" in others or not interval.isdecimal():
@@ -114,7 +117,7 @@ def _with_flush(config: dict[str, str]) -> dict[str, str]:
 
 
 def _check_placement(session: Session, assignment: Sequence[tuple[int, ...]]) -> str:
-    """What is wrong with the brokers that a client has chosen for each partition; nothing if it is valid."""
+    """Return the reason why a client's replica assignment is invalid, or "" if it is valid."""
     brokers = session.image.brokers
     for chosen in assignment:
         if not chosen or len(set(chosen)) != len(chosen) or not brokers.keys() >= set(chosen):
@@ -162,7 +165,7 @@ async def delete_topics(session: Session, request: Any) -> Any:
         refusal = None if may_delete_all else refuse_topic(session, Operation.DELETE, topic)
         name = name_of(session, topic)
         if refusal is not None and name is not None:
-            # Whoever may see this topic hears below that it does not exist.
+            # A client that may describe a missing topic gets "unknown topic" below instead.
             may_see = session.allows(Operation.DESCRIBE, Resource.TOPIC, name)
             if name in session.image.topics or not may_see:
                 raise refusal
@@ -187,14 +190,16 @@ async def delete_topics(session: Session, request: Any) -> Any:
 
 
 class _Named:
-    """A topic in versions that know no ids."""
+    """A topic entry for request versions that have only topic names."""
 
     def __init__(self, name: str) -> None:
         self.name = name
 
 
 async def create_partitions(session: Session, request: Any) -> Any:
-    """Add partitions to topics. Kafka asks nobody whether records of a key may be in two partitions."""
+    """Add partitions to topics. As in Kafka, no confirmation is needed even though keys may move to other
+    partitions.
+    """
     time_left = _countdown(request)
 
     async def add(wanted: Any) -> Row:
@@ -233,7 +238,7 @@ async def create_partitions(session: Session, request: Any) -> Any:
 
 
 async def delete_records(session: Session, request: Any) -> Any:
-    """Delete records of partitions that this broker leads, up to an offset."""
+    """Delete the records before an offset, in partitions that this broker leads."""
 
     async def delete(topic: Any, refusal: PermissionDenied | None, partition: Any) -> Row:
         index = partition.partition_index
@@ -244,7 +249,7 @@ async def delete_records(session: Session, request: Any) -> Any:
             change = DeleteRecordsRequest(find_topic_id(session, topic), index, partition.offset)
             answer, _ = await session.call(change)
         except RaftlogError as error:
-            is_kept = isinstance(error, ConfigError)  # by the topic's cleanup.policy
+            is_kept = isinstance(error, ConfigError)  # The topic's cleanup.policy forbids deletion.
             code = ErrorCode.policy_violation if is_kept else partition_error(error, topic)
             return {"partition_index": index, "low_watermark": -1, "error_code": code}
         return {"partition_index": index, "low_watermark": answer.log_start}

@@ -1,5 +1,6 @@
-"""Transactions for operators: ListTransactions, DescribeTransactions and DescribeProducers, and the abort of
-one that keeps readers waiting (WriteTxnMarkers, from ``kafka-transactions.sh abort``)."""
+"""Transaction requests for operators: ListTransactions, DescribeTransactions, DescribeProducers, and
+WriteTxnMarkers, with which ``kafka-transactions.sh abort`` ends a hanging transaction.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +31,14 @@ from raftlog.security.acls import Operation, Resource
 from raftlog.state.transactions import Identity, Phase, Target
 
 _STATES: Final = {each.name.lower(): each.name.title().replace("_", "") for each in Phase}
-"""State in a TransactionRow -> Kafka's name."""
+"""Maps the state in a TransactionRow to Kafka's name for it."""
 _OPEN: Final = frozenset({"Ongoing", "PrepareCommit", "PrepareAbort"})
 
 
 async def list_transactions(session: Session, request: Any) -> Any:
-    """List the transactional ids that this broker coordinates, and the client may see. Tools ask every
-    broker."""
+    """List the transactional ids that this broker coordinates and that the client may describe. Tools send
+    this request to every broker.
+    """
     states = set(request.state_filters)
     producer_ids = set(request.producer_id_filters)
     open_ms: int = getattr(request, "duration_filter", -1)
@@ -66,7 +68,7 @@ async def list_transactions(session: Session, request: Any) -> Any:
         except InvalidPattern:
             return response_to(request, error_code=ErrorCode.invalid_regular_expression)
         except RaftlogError:
-            continue  # another broker lists them
+            continue  # This replica is not the leader, so another broker lists its transactions.
     return response_to(
         request,
         unknown_state_filters=sorted(states.difference(_STATES.values())),
@@ -113,11 +115,11 @@ def _state(name: str, start_ms: int = 0, **values: Any) -> dict[str, Any]:
 
 
 def _topics(session: Session, partitions: Iterable[Target]) -> list[dict[str, Any]]:
-    """The partitions of topics that the client may see."""
+    """Group the partitions by topic for the response, omitting topics that the client may not describe."""
     found: dict[str, list[int]] = {}
     for topic_id, index in sorted(partitions):
         topic = session.image.topic_by_id(topic_id)
-        if topic is not None:  # otherwise it was deleted
+        if topic is not None:  # Skip deleted topics.
             found.setdefault(topic.name, []).append(index)
     return [
         {"topic": name, "partitions": indexes}
@@ -127,7 +129,7 @@ def _topics(session: Session, partitions: Iterable[Target]) -> list[dict[str, An
 
 
 async def describe_producers(session: Session, request: Any) -> Any:
-    """Describe the producers that partitions know, and where their open transactions begin."""
+    """Describe the active producers of partitions, and the start offsets of their open transactions."""
 
     async def describe(topic: Any, refusal: PermissionDenied | None, index: int) -> dict[str, Any]:
         try:
@@ -136,7 +138,7 @@ async def describe_producers(session: Session, request: Any) -> Any:
             replica = find_replica(session, topic, index)
             await replica.confirm_leadership()
         except InvalidTopic:
-            return {"partition_index": index}  # an internal one, to which only brokers write
+            return {"partition_index": index}  # The topic is internal, so only brokers write to it.
         except RaftlogError as error:
             code = partition_error(error, topic)
             return {"partition_index": index, "error_code": code, "error_message": str(error)}
@@ -180,8 +182,11 @@ def _producers(replica: PartitionReplica) -> list[dict[str, int]]:
 
 
 async def write_txn_markers(session: Session, request: Any) -> Any:
-    """Abort transactions that are open at partitions. Kafka ends them at that partition alone. Here a
-    transaction that its coordinator knows is aborted everywhere, as ``raftlog transactions abort`` does."""
+    """Abort transactions that are open in the given partitions.
+
+    Kafka ends a transaction only in the named partition. Here, a transaction that its coordinator knows is
+    aborted in all partitions, as with ``raftlog transactions abort``.
+    """
     refusal = None
     if not session.allows(Operation.CLUSTER_ACTION, Resource.CLUSTER):
         refusal = session.refusal(Operation.ALTER, Resource.CLUSTER)
@@ -227,4 +232,5 @@ async def _abort(session: Session, replica: PartitionReplica, identity: Identity
         hanging = HangingTransaction(replica.log.spec.topic_id, replica.log.spec.partition, *identity)
     place = find_transactions(session, name)
     request = AbortTransactionRequest(*place, name, hanging)
-    await session.router.ask(place, request, within=0, timeout=ASK_TIMEOUT_S)  # tools ask again
+    # No retries here, because tools retry themselves.
+    await session.router.ask(place, request, within=0, timeout=ASK_TIMEOUT_S)

@@ -1,6 +1,6 @@
-"""Transactions: what a producer asks of the coordinator of its transactional id.
+"""Handlers for the requests that a transactional producer sends to its coordinator.
 
-Kafka clients have two ways to write in transactions, and the versions of their requests say which::
+Kafka clients use one of two transaction protocols, which the versions of their requests identify::
 
     request                classic                            KIP-890 (transaction.version 2)
     InitProducerId         an epoch for many transactions     the epoch of the first transaction
@@ -10,10 +10,10 @@ Kafka clients have two ways to write in transactions, and the versions of their 
     TxnOffsetCommit        up to version 4                    from version 5 on
     EndTxn                 up to version 4                    from version 5 on: returns the next epoch
 
-A client whose transaction was aborted, by an operator or because it took too long, may abort it too and go on
-with the next one. Newer versions have a code that says so. From UNKNOWN_PRODUCER_ID librdkafka, Sarama and
-older Java clients draw the same conclusion, and ask for a new epoch (KIP-360). The others cannot go on. They
-are fenced, as in Kafka.
+If an operator or a timeout has aborted a transaction, the client may abort it too and continue with the next
+one. Newer request versions signal this with TRANSACTION_ABORTABLE. librdkafka, Sarama and older Java clients
+react to UNKNOWN_PRODUCER_ID in the same way, and request a new epoch (KIP-360). Other clients cannot recover,
+and are fenced as in Kafka.
 """
 
 from __future__ import annotations
@@ -54,13 +54,15 @@ from raftlog.state.transactions import Identity, Target
 logger = logging.getLogger("raftlog.kafka")
 
 _ENDS_EPOCH: Final = 5
-"""From this version of EndTxn on, each transaction has an epoch of its own."""
+"""The first version of EndTxn in which each transaction has its own producer epoch."""
 _NAMES_TRANSACTIONS: Final = 4
-"""From this version of AddPartitionsToTxn on, a request has partitions of several transactions."""
+"""The first version of AddPartitionsToTxn in which a request can cover several transactions."""
 
 
 async def init_producer_id(session: Session, request: Any) -> Any:
-    """Open a transactional id, and fence the producer that had it. Others get an id of their own."""
+    """Initialise a transactional id, fencing its previous producer. A non-transactional producer just gets a
+    new producer id.
+    """
     name = request.transactional_id
     known = Identity(getattr(request, "producer_id", -1), getattr(request, "producer_epoch", -1))
     none = {"producer_id": -1, "producer_epoch": -1}
@@ -74,7 +76,8 @@ async def init_producer_id(session: Session, request: Any) -> Any:
         try:
             found = await _init(session, name, timeout_ms, known)
         except UnknownTransactionalId:
-            found = await _init(session, name, timeout_ms, Identity(-1, -1))  # it has expired: begin anew
+            # The id has expired, so start afresh.
+            found = await _init(session, name, timeout_ms, Identity(-1, -1))
     except ConfigError:
         is_name_wrong = not 1 <= len(name) <= ID_LENGTH_MAX
         code = ErrorCode.invalid_request if is_name_wrong else ErrorCode.invalid_transaction_timeout
@@ -91,7 +94,7 @@ async def _init(session: Session, name: str, timeout_ms: int, known: Identity) -
 
 
 async def add_partitions_to_txn(session: Session, request: Any) -> Any:
-    """Add partitions to transactions of classic producers."""
+    """Add partitions to the transactions of producers that use the classic (pre-KIP-890) protocol."""
     if request.__version__ < _NAMES_TRANSACTIONS:
         identity = Identity(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
         name, topics = request.v3_and_below_transactional_id, request.v3_and_below_topics
@@ -119,7 +122,9 @@ async def add_partitions_to_txn(session: Session, request: Any) -> Any:
 async def _add_partitions(
     session: Session, name: str, identity: Identity, topics: Collection[Any], version: int
 ) -> list[dict[str, Any]]:
-    """Add all of these partitions, or none: then each has the reason, or says that it was not tried."""
+    """Add all the partitions to a transaction, or none of them. If any is invalid, it gets its error and the
+    rest get OPERATION_NOT_ATTEMPTED.
+    """
     targets: list[Target] = []
     codes: dict[tuple[str, int], ErrorCode] = {}
     refusal = session.refusal(Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
@@ -147,7 +152,7 @@ async def _add_partitions(
 
 
 def _find_target(session: Session, topic: Any, index: int) -> Target | ErrorCode:
-    """The partition, or why it cannot take part in transactions."""
+    """Return (topic id, partition), or an error code if the partition cannot take part in transactions."""
     try:
         topic_id = find_topic_id(session, topic)
     except RaftlogError as error:
@@ -159,7 +164,7 @@ def _find_target(session: Session, topic: Any, index: int) -> Target | ErrorCode
 
 
 async def add_offsets_to_txn(session: Session, request: Any) -> Any:
-    """Add a group to the transaction of a classic producer."""
+    """Add a group to the transaction of a producer that uses the classic (pre-KIP-890) protocol."""
     identity = Identity(request.producer_id, request.producer_epoch)
     version, groups = request.__version__, [request.group_id]
     try:
@@ -185,7 +190,7 @@ async def _enlist(
         place = find_transactions(session, name)
         wanted = EnlistRequest(*place, name, *identity, list(partitions), list(groups), classic=True)
         await session.call(wanted)
-    except NeedsUpgrade as error:  # the answer has no room for the reason
+    except NeedsUpgrade as error:  # The response has no field for the reason, so log it.
         logger.warning("%s may not write in transactions: %s", session.client_id, error)
         return ErrorCode.unsupported_version
     except RaftlogError as error:
@@ -208,8 +213,9 @@ async def end_txn(session: Session, request: Any) -> Any:
         if not is_classic:
             following = {"producer_id": found.producer_id, "producer_epoch": found.epoch}
     except RaftlogError as error:
-        # A classic producer may abort what was aborted already, and learns later that it needs a new epoch.
-        # It may also abort what could not begin, because the cluster's upgrade is not finished.
+        # A classic producer may abort a transaction that is already aborted, and learns later that it needs a
+        # new epoch. It may also abort a transaction that could not begin because the cluster's upgrade is not
+        # finished.
         has_ended = isinstance(error, NeedsUpgrade) or (
             isinstance(error, TransactionAborted) and goes_on(session)
         )
