@@ -1,7 +1,7 @@
-"""Who may do what: users, permissions and the cluster's own certificates.
+"""Authentication and authorization: users, permissions and the cluster's own certificates.
 
-Nothing here knows of brokers, so that both protocols, the metadata and the commands share it, and only
-``oauth`` does I/O: it reads the keys for tokens. Begin reading with ``acls`` (what is permitted), then
-``users`` (who somebody is) and ``login`` (how that is proved). The settings are in ``settings``. A broker
-asks :class:`raftlog.broker.metadata.access.AccessControl`.
+This package does not depend on the broker, so both protocols, the metadata and the CLI can share it. Only
+``oauth`` does I/O, to read the keys that verify tokens. Start reading with ``acls`` (what is permitted), then
+``users`` (identities) and ``login`` (how an identity is proved). The settings are in ``settings``. A broker
+uses all of this through :class:`raftlog.broker.metadata.access.AccessControl`.
 """

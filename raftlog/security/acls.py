@@ -1,6 +1,6 @@
-"""Access control lists as in Kafka (KIP-11, KIP-290), and the decision that follows from them.
+"""Access control lists as in Kafka (KIP-11, KIP-290), and the authorizer that evaluates them.
 
-The numbers of the enums are those of Kafka's protocol.
+The enum values are those of the Kafka protocol.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftlog.security.users import ANYONE, Client
 
 
 class Resource(IntEnum):
-    """What a permission is about."""
+    """The type of resource that an ACL applies to."""
 
     TOPIC = 2
     GROUP = 3
@@ -26,14 +26,14 @@ class Resource(IntEnum):
 
 
 class Pattern(IntEnum):
-    """How the name in an ACL is compared with that of a resource."""
+    """How the name in an ACL is matched against the name of a resource."""
 
     LITERAL = 3
     PREFIXED = 4
 
 
 class Operation(IntEnum):
-    """What somebody does to a resource."""
+    """An operation that a client performs on a resource."""
 
     ALL = 2
     READ = 3
@@ -62,13 +62,16 @@ _IMPLIED_BY: Final = {
     Operation.DESCRIBE: (Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER),
     Operation.DESCRIBE_CONFIGS: (Operation.ALTER_CONFIGS,),
 }
-"""Who may do one of these may do this, too. A denial implies nothing."""
+"""Maps an operation to the other operations whose ALLOW rules imply it. DENY rules imply nothing."""
 _DECISIONS_MAX: Final = 100_000
 
 
 class Acl(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """One rule. ``name``: of the resource, "*" for all; ``principal``: as "User:ann", "User:*" for
-    everybody; ``host``: the address that a client comes from, "*" for any."""
+    """One access control rule.
+
+    ``name`` is the resource's name, or "*" for all. ``principal`` is written like "User:ann", or "User:*" for
+    all users. ``host`` is the client's IP address, or "*" for any.
+    """
 
     resource: Resource
     name: str
@@ -79,14 +82,15 @@ class Acl(msgspec.Struct, frozen=True, array_like=True, order=True):
     permission: Permission
 
     def is_for(self, client: Client) -> bool:
-        """Whether it applies to this client."""
+        """Return whether the ACL's principal and host match this client."""
         return self.principal in (client.principal, ANYONE) and self.host in (client.host, ANY_HOST)
 
 
 class AclFilter(msgspec.Struct, frozen=True, array_like=True):
-    """Chooses ACLs by their fields, as in KIP-290; None: whatever it is.
+    """Selects ACLs by their fields, as in KIP-290. A field that is None matches any value.
 
-    ``match``: ``name`` is that of a resource, to which the ACLs apply, and not their own (Kafka's MATCH).
+    If ``match`` is True, ``name`` is a resource name, and the filter also selects the wildcard and prefixed
+    ACLs that apply to it (Kafka's MATCH).
     """
 
     resource: Resource | None = None
@@ -100,17 +104,17 @@ class AclFilter(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, acl: Acl) -> AclFilter:
-        """The filter that chooses this ACL alone."""
+        """Return the filter that matches only this ACL."""
         return cls(*msgspec.structs.astuple(acl))
 
     @property
     def only(self) -> Acl | None:
-        """The one ACL that this filter can choose; None: it can choose others."""
+        """The single ACL that this filter can match, or None if it can match several."""
         fields = msgspec.structs.astuple(self)[:-1]
         return None if self.match or None in fields else Acl(*fields)
 
     def matches(self, acl: Acl) -> bool:
-        """Whether this is one of the ACLs."""
+        """Return whether the filter selects this ACL."""
         return (
             self.resource in (None, acl.resource)
             and self.pattern in (None, acl.pattern)
@@ -127,14 +131,15 @@ class AclFilter(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Authorizer:
-    """Decides by a set of ACLs. It is immutable: other ACLs need another one.
+    """Decides whether operations are permitted by a fixed set of ACLs. Create a new Authorizer when the ACLs
+    change.
 
-    A denial counts more than a permission, and what nothing permits is denied. If there are no ACLs at all,
+    DENY takes precedence over ALLOW, and anything that is not allowed is denied. If there are no ACLs at all,
     everything is permitted.
 
     Args:
         acls: the rules.
-        super_users: principals that may do everything, such as "User:admin".
+        super_users: the principals that may do everything, such as "User:admin".
     """
 
     def __init__(self, acls: Iterable[Acl] = (), super_users: Iterable[str] = ()) -> None:
@@ -142,14 +147,16 @@ class Authorizer:
         self._literal: dict[tuple[Resource, str], list[Acl]] = {}
         self._prefixed: dict[tuple[Resource, str], list[Acl]] = {}
         self._prefix_sizes: dict[Resource, list[int]] = {}
-        """Of the names in ``_prefixed``, in ascending order."""
+        """The distinct lengths of the prefixes in ``_prefixed`` for each resource type, in ascending
+        order.
+        """
         self.is_open: Final = not self._sort(acls)
-        """Whether everything is permitted to everybody."""
+        """True if there are no ACLs, so that every client may do everything."""
         self._decisions: dict[tuple[str, str, Operation, Resource, str], bool] = {}
         self._somewhere: dict[tuple[str, str, Operation, Resource], bool] = {}
 
     def _sort(self, acls: Iterable[Acl]) -> bool:
-        """Sort the ACLs by what they are about; returns whether there are any."""
+        """Index the ACLs by resource, and return whether there are any."""
         for acl in acls:
             named = self._prefixed if acl.pattern is Pattern.PREFIXED else self._literal
             named.setdefault((acl.resource, acl.name), []).append(acl)
@@ -159,7 +166,7 @@ class Authorizer:
         return bool(self._literal or self._prefixed)
 
     def allows(self, client: Client, operation: Operation, resource: Resource, name: str) -> bool:
-        """Whether the client may do that to the resource of that name."""
+        """Return whether the client may perform the operation on the named resource."""
         if self.is_free(client):
             return True
         key = client.principal, client.host, operation, resource, name
@@ -171,7 +178,9 @@ class Authorizer:
         return decision
 
     def allows_somewhere(self, client: Client, operation: Operation, resource: Resource) -> bool:
-        """Whether there is a name for which the client may do that (KIP-679)."""
+        """Return whether the client may perform the operation on at least one resource of this type
+        (KIP-679).
+        """
         if self.is_free(client):
             return True
         key = client.principal, client.host, operation, resource
@@ -185,7 +194,10 @@ class Authorizer:
         return decision
 
     def _names_allowed(self, client: Client, operation: Operation, resource: Resource) -> Iterator[str]:
-        """A name for each ACL that allows it, one that is denied only if all names of this ACL are."""
+        """Yield one representative resource name for each ACL that allows the operation.
+
+        Each name is chosen so that it is denied only if every name that the ACL covers is denied.
+        """
         sufficient = {Operation.ALL, operation, *_IMPLIED_BY.get(operation, ())}
         for (kind, name), acls in chain(self._literal.items(), self._prefixed.items()):
             if kind is not resource:
@@ -193,12 +205,12 @@ class Authorizer:
             for acl in acls:
                 if acl.permission is Permission.ALLOW and acl.operation in sufficient and acl.is_for(client):
                     if acl.pattern is Pattern.PREFIXED:
-                        yield f"{name}\0"  # no resource has this name, so no literal ACL does
+                        yield f"{name}\0"  # No real resource has this name, so no literal ACL can deny it.
                     else:
                         yield "\0" if name == ANY_NAME else name
 
     def is_free(self, client: Client) -> bool:
-        """Whether the client may do everything, whatever ACLs say."""
+        """Return whether the client may do everything, regardless of ACLs."""
         return self.is_open or client.is_trusted or client.principal in self._super_users
 
     def _decide(self, client: Client, operation: Operation, resource: Resource, name: str) -> bool:
@@ -208,7 +220,11 @@ class Authorizer:
     def find_decisive(
         self, client: Client, operation: Operation, resource: Resource, name: str
     ) -> Acl | None:
-        """The ACL that allows or denies this to a client who is not free; None: none allows it."""
+        """Return the ACL that allows or denies the operation, or None if no ACL applies and it is denied by
+        default.
+
+        Super users and trusted clients get no special treatment here.
+        """
         sufficient = {Operation.ALL, operation, *_IMPLIED_BY.get(operation, ())}
         found: Acl | None = None
         for acl in self._matching(resource, name):

@@ -1,7 +1,7 @@
-"""The audit log: who was refused what, who could not log in, and who has changed the rules.
+"""The audit log, which records denied operations, failed logins and changes to the security configuration.
 
-What happens again and again is one line at its beginning, and one each minute with how often it has happened
-since. docs/SECURITY.md shows the lines, docs/MONITORING.md lists their events.
+A repeated event is logged when it first occurs, and then once a minute with the number of repetitions.
+docs/SECURITY.md shows the log lines, and docs/MONITORING.md lists their event names.
 """
 
 from __future__ import annotations
@@ -19,19 +19,21 @@ from raftlog.telemetry.logs import log_event
 logger = logging.getLogger("raftlog.audit")
 
 REPEAT_S: Final = 60.0
-"""How often a line is repeated."""
+"""The interval at which a repeated event is logged again, with its count."""
 LINES_MAX: Final = 1000
-"""So many different lines within that time. Further ones are only counted."""
+"""The maximum number of distinct events that are logged within ``REPEAT_S``. Further events are only
+counted.
+"""
 
 _NAME_MAX: Final = 249
-"""So much of a name that a client has made up."""
+"""Resource names come from clients, so they are truncated to this length in the log."""
 
 
 class _Line:
-    """A line that may come again.
+    """An audit log line that may be repeated.
 
     Attributes:
-        again: how often it was left out.
+        again: the number of occurrences that were suppressed since the line was last written.
     """
 
     __slots__ = ("_arguments", "_event", "_fields", "_level", "_message", "again")
@@ -52,7 +54,7 @@ class _Line:
         self.again = 0
 
     def write(self) -> None:
-        """Write it to the log."""
+        """Write the line to the log, and reset its count of repetitions."""
         message, fields = self._message, self._fields
         if self.again:
             message += f" ({self.again} more times)"
@@ -62,23 +64,23 @@ class _Line:
 
 
 class Audit:
-    """Writes the audit log of one broker. Its methods are called on the event loop.
+    """Writes the audit log of one broker. Its methods must be called on the event loop.
 
     Attributes:
-        refusals: operation -> how often a client was refused one.
-        failed_logins: how many.
+        refusals: the number of denials, by operation.
+        failed_logins: the number of failed logins.
     """
 
     def __init__(self) -> None:
         self.refusals: dict[str, int] = {}
         self.failed_logins = 0
         self._lines: dict[object, _Line] = {}
-        """What was written within the last REPEAT_S."""
+        """The lines that were written within the last REPEAT_S, by deduplication key."""
         self._left_out = 0
         self._timer: asyncio.TimerHandle | None = None
 
     def refused(self, client: Client, operation: Operation, resource: Resource, name: str) -> None:
-        """A client has asked for what it may not do."""
+        """Record that a client was denied an operation."""
         done, name = describe_operation(operation), name[:_NAME_MAX]
         self.refusals[done] = self.refusals.get(done, 0) + 1
         key = client.principal, client.host, operation, resource, name
@@ -96,7 +98,7 @@ class Audit:
         self._begin(key, _Line(logging.INFO, "access_refused", "%s from %s may not %s %s", arguments, fields))
 
     def login_failed(self, host: str, user: str, mechanism: str, why: str) -> None:
-        """A client could not log in. ``user`` and ``mechanism`` may be empty."""
+        """Record a failed login. ``user`` and ``mechanism`` may be empty."""
         self.failed_logins += 1
         key = host, user, mechanism, why
         if self._is_repeated(key):
@@ -110,7 +112,7 @@ class Audit:
         )
 
     def changed(self, client: Client, what: str) -> None:
-        """A client has changed users, ACLs, quotas or settings."""
+        """Record that a client changed users, ACLs, quotas or security settings."""
         log_event(
             logger,
             logging.INFO,
@@ -125,7 +127,9 @@ class Audit:
         )
 
     def _is_repeated(self, key: object) -> bool:
-        """Count what need not be written, because it was a short while ago."""
+        """Count the event and return True if it should be suppressed, because it was logged recently or there
+        are too many events.
+        """
         line = self._lines.get(key)
         if line is not None:
             line.again += 1
@@ -153,7 +157,7 @@ class Audit:
             self._timer = asyncio.get_running_loop().call_later(REPEAT_S, self._repeat)
 
     def close(self) -> None:
-        """Write what was left out so far, and nothing more."""
+        """Write the counts of suppressed events, and stop the timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._repeat()
@@ -162,5 +166,5 @@ class Audit:
 
 
 def _printable(text: str) -> str:
-    """A name that cannot pretend to be a line of its own."""
+    """Escape a string that contains unprintable characters, so that it cannot forge a log line."""
     return text if text.isprintable() else repr(text)

@@ -1,11 +1,11 @@
-"""The cluster's own certificate authority.
+"""The cluster's own certificate authority (CA).
 
-Its key is derived from the cluster's secret. Its certificate has fixed fields and a deterministic signature
-(RFC 6979). So every process that knows the secret makes the same authority, and nothing has to be stored or
-copied. Kafka clients, which do not know the secret, get the authority's certificate.
+The CA's key is derived from the cluster's secret, and its certificate has fixed fields and a deterministic
+signature (RFC 6979). Every process that knows the secret therefore creates the same CA, and nothing has to be
+stored or copied. Kafka clients, which do not know the secret, are given the CA certificate.
 
-Old Java and OpenSSL releases know P-256 and SHA-256. Importing this module takes some tenths of a second, so
-import it where it is needed.
+P-256 and SHA-256 are used because old Java and OpenSSL releases support them. Importing this module takes a
+few tenths of a second, so import it only where it is needed.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ from raftlog.errors import ConfigError
 _CURVE: Final = ec.SECP256R1()
 _BEGIN: Final = datetime(2000, 1, 1, tzinfo=UTC)
 _NO_END: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
-"""RFC 5280, section 4.1.2.5: the certificate has no well-defined expiration date."""
+"""The special date which means that a certificate never expires (RFC 5280, section 4.1.2.5)."""
 VALIDITY: Final = timedelta(days=397)
-"""Some clients accept no certificates that are valid for longer."""
+"""How long an issued certificate is valid. Some clients reject certificates with a longer validity."""
 CLOCK_SKEW: Final = timedelta(days=2)
-"""Certificates are valid from so long ago, because clients' clocks may be behind."""
+"""Certificates are backdated by this much, because clients' clocks may be behind."""
 
 
 class Authority:
-    """Signs the certificates of brokers, and of users who connect with one.
+    """Signs certificates for brokers, and for users who authenticate with a client certificate.
 
     Args:
-        secret: the cluster's.
+        secret: the cluster's secret.
 
     Attributes:
         certificate: the authority's own certificate (PEM).
     """
 
     def __init__(self, secret: bytes) -> None:
-        # 16 bytes more than the key has, so that every key is equally probable
+        # Derive 16 more bytes than the key needs, so that the modulo bias is negligible.
         derived = HKDF(SHA256(), 48, salt=None, info=b"raftlog certificate authority").derive(secret)
         self._key = ec.derive_private_key(
             1 + int.from_bytes(derived, "big") % (_CURVE.group_order - 1), _CURVE
@@ -68,17 +68,19 @@ class Authority:
         self.certificate: Final = signed.public_bytes(Encoding.PEM)
 
     def issue(self, names: Iterable[str], now: datetime) -> bytes:
-        """A new key and its certificate (PEM), valid for ``VALIDITY``.
+        """Return a new private key and server certificate (PEM), valid for ``VALIDITY``.
 
         Args:
-            names: host names and addresses of the server.
-            now: the time, with its zone.
+            names: the server's host names and IP addresses.
+            now: the current time, as a timezone-aware datetime.
         """
         alternatives = x509.SubjectAlternativeName(map(_general_name, dict.fromkeys(names)))
         return self._sign("raftlog broker", now, x509.oid.ExtendedKeyUsageOID.SERVER_AUTH, alternatives)
 
     def issue_for_user(self, name: str, now: datetime) -> bytes:
-        """The same for a client. Brokers call it "User:CN=" and the name."""
+        """Return a new private key and client certificate (PEM). Brokers map it to the principal "User:CN="
+        followed by the name.
+        """
         if not 1 <= len(name) <= 64:
             raise ConfigError(f"a certificate cannot name {name!r}: it takes 1 to 64 characters")
         return self._sign(name, now, x509.oid.ExtendedKeyUsageOID.CLIENT_AUTH)

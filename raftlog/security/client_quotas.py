@@ -1,11 +1,12 @@
-"""Which quota applies to a client, and how long the client has to pause for what it has used.
+"""Finds the quota that applies to a client, and computes how long the client must be throttled.
 
-Precedence is Kafka's: a quota of the user and the client id together comes first, then that of the user, then
-that of the client id, and one by name before one for everybody. Each limit is taken from the first of them
-that has it. Clients share a bucket if they have the same user, client id, or both, whatever the quota is for.
+Precedence is as in Kafka. A quota for the user and the client id together comes first, then one for the user,
+then one for the client id. At each level, a named quota comes before the default. Each limit is taken from
+the first quota that sets it. Clients share a bucket if they have the same user, client id, or both, depending
+on what the quota is for.
 
-A bucket notes when all that was used is worked off at the quota's rate. So what a pause does not cover counts
-with the next request.
+A bucket stores the time at which all usage so far is paid off at the quota's rate. Usage that one pause does
+not cover therefore carries over to the next request.
 """
 
 from __future__ import annotations
@@ -20,20 +21,26 @@ PRODUCED: Final = "producer_byte_rate"
 FETCHED: Final = "consumer_byte_rate"
 LOOP_TIME: Final = "request_percentage"
 BURST_S: Final = 10.0
-"""A client that was idle may use so many seconds of its quota at once: as in Kafka, where the rate is that of
-the last ten seconds."""
+"""An idle client may use this many seconds of its quota in one burst. This matches Kafka, which measures the
+rate over the last ten seconds.
+"""
 PAUSE_MAX_S: Final = 2.0
-"""The longest pause of a connection that a member of a group uses: its heartbeats wait for the end."""
+"""The longest throttling pause for a group member's connection. It is short because the pause also delays the
+member's heartbeats.
+"""
 DATA_PAUSE_MAX_S: Final = BURST_S
-"""The longest pause of one over which only records come and go, as in Kafka. Large batches of a client with a
-small quota need it."""
+"""The longest throttling pause for a connection that only produces and fetches, as in Kafka. Long pauses are
+needed when a client with a small quota sends large batches.
+"""
 _FETCH_S: Final = 1.0
-"""A fetch may return so many seconds of the quota also to a client that has used it up."""
+"""A fetch may always return this many seconds' worth of the quota, even if the client has used its
+quota up.
+"""
 _REMEMBERED_MIN: Final = 1000
 
 
 class _Bucket:
-    """What clients that share a limit have used.
+    """Tracks the usage of the clients that share one limit.
 
     Args:
         rate: the limit, per second.
@@ -44,27 +51,27 @@ class _Bucket:
     def __init__(self, rate: float) -> None:
         self.rate = rate
         self.paid_at = 0.0
-        """When all that was used is worked off."""
+        """The time at which all usage so far is paid off."""
 
     def free_s(self, now: float) -> float:
-        """How many seconds of the quota can be used without a pause."""
+        """Return how many seconds' worth of the quota can be used without a pause."""
         return min(now - self.paid_at, BURST_S)
 
     def use(self, amount: float, now: float, pause_max_s: float) -> float:
-        """Returns for how many seconds the client has to pause."""
+        """Charge ``amount`` to the bucket, and return how many seconds the client must pause."""
         self.paid_at = max(self.paid_at, now - BURST_S) + amount / self.rate
         return min(max(self.paid_at - now, 0.0), pause_max_s)
 
 
 class ClientQuotas:
-    """The quotas of all clients on one broker.
+    """Enforces the quotas of all clients on one broker.
 
     Args:
-        clock: seconds, precise and never going back.
+        clock: a precise monotonic clock, in seconds.
 
     Attributes:
-        is_set: whether there are any. Nothing else needs to be called if not.
-        throttled_s: for how long connections were paused, all together.
+        is_set: whether any quota is configured. If not, callers can skip all other calls.
+        throttled_s: the total time for which connections have been paused.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -74,11 +81,13 @@ class ClientQuotas:
         self._quotas: Mapping[QuotaKey, Mapping[str, float]] = {}
         self._buckets: dict[tuple[str, QuotaKey], _Bucket] = {}
         self._found: dict[tuple[str, str, str], _Bucket | None] = {}
-        """The bucket for (limit, principal, client id); None: there is no such limit."""
+        """Caches the bucket for each (limit, principal, client id). The value is None if no such limit
+        applies.
+        """
         self._remembered_max = _REMEMBERED_MIN
 
     def change(self, quotas: Mapping[QuotaKey, Mapping[str, float]]) -> None:
-        """These are the quotas from now on."""
+        """Replace the configured quotas. If they differ from the current ones, all usage is reset."""
         if quotas != self._quotas:
             self._quotas = dict(quotas)
             self.is_set = bool(quotas)
@@ -88,17 +97,20 @@ class ClientQuotas:
     def use(
         self, client: Client, client_id: str, limit: str, amount: float, pause_max_s: float = PAUSE_MAX_S
     ) -> float:
-        """Count what a client has used: bytes, or seconds of the event loop's time.
+        """Charge ``amount`` (bytes, or seconds of event loop time) to one of a client's limits.
 
         Returns:
-            For how many seconds it has to pause.
+            The number of seconds for which the client must pause.
         """
         bucket = self._find(client, client_id, limit)
         return 0.0 if bucket is None else bucket.use(amount, self.clock(), pause_max_s)
 
     def fetch_bytes_max(self, client: Client, client_id: str, wanted: int) -> int:
-        """How many bytes a fetch may return to a client that wants so many: what is left of its burst, or
-        what one pause makes up for."""
+        """Return the maximum size of a fetch response for a client that requests ``wanted`` bytes.
+
+        The limit is the rest of the client's burst allowance, but at least ``_FETCH_S`` seconds' worth of its
+        quota.
+        """
         bucket = self._find(client, client_id, FETCHED)
         if bucket is None:
             return wanted
@@ -117,7 +129,8 @@ class ClientQuotas:
         for quota in _precedence(user, client_id, is_user=not client.is_trusted):
             rate = self._quotas.get(quota, {}).get(limit)
             if rate is not None:
-                rate = rate / 100 if limit == LOOP_TIME else rate  # a percentage is so many seconds a second
+                # Convert a percentage to seconds per second.
+                rate = rate / 100 if limit == LOOP_TIME else rate
                 shared = None if quota[0] is None else user, None if quota[1] is None else client_id
                 bucket = self._buckets.setdefault((limit, shared), _Bucket(rate))
                 break
@@ -125,7 +138,9 @@ class ClientQuotas:
         return bucket
 
     def _forget_idle(self) -> None:
-        """Forget buckets that are as good as new, because their clients are idle or have gone."""
+        """Drop the buckets that have their full burst allowance again, because their clients are idle or
+        gone.
+        """
         idle_since = self.clock() - BURST_S
         self._buckets = {key: each for key, each in self._buckets.items() if each.paid_at > idle_since}
         self._found.clear()
@@ -133,11 +148,12 @@ class ClientQuotas:
 
 
 def _precedence(user: str, client_id: str, *, is_user: bool) -> Iterator[QuotaKey]:
-    """The quotas that concern a client, the one that counts most first.
+    """Yield the keys of the quotas that may apply to a client, highest precedence first.
 
     Args:
-        is_user: False for programs that know the cluster's secret. They all have one name, so that they would
-            share what everybody else has alone: quotas for each user are not for them.
+        is_user: False for programs that authenticate with the cluster's secret. The default per-user quota
+            does not apply to them, because they all have the same name and would have to share a single
+            user's allowance.
     """
     for name in (user, "") if is_user else (user,):
         yield name, client_id

@@ -1,4 +1,4 @@
-"""With what a native client logs in."""
+"""The credentials with which a native client logs in."""
 
 from __future__ import annotations
 
@@ -12,31 +12,33 @@ from raftlog.security.scram import HASHES, ScramClient
 
 
 class Credentials(msgspec.Struct, frozen=True):
-    """A user's password or token. Picklable; neither is in its ``repr``."""
+    """A user's password or token. Instances can be pickled, and their ``repr`` shows no secrets."""
 
     user: str = ""
-    """Empty with a token, which names the user."""
+    """The user name. It is empty when a token is used, because the token names the user."""
     password: str = ""
     token: Any = None
-    """A text, or a function that returns one and is called for each connection."""
+    """The token as a string, or a function that returns one and is called for each connection."""
     authority: bytes | None = None
-    """Certificates of whom the client trusts (PEM). None: of whom this machine trusts."""
+    """The CA certificates that the client trusts (PEM), or None to use this machine's trust store."""
     server_name: str = ""
-    """The name that the brokers' certificates must have; empty: the host that is dialed."""
+    """The name that the brokers' certificates must have. If it is empty, the host being connected to is
+    used.
+    """
 
     def __repr__(self) -> str:
         return f"Credentials(user={self.user!r}, …)"
 
     @property
     def needs_tls(self) -> bool:
-        """Whether what is sent must be kept secret."""
+        """Whether the login requires TLS, which is the case for tokens because they are sent as they are."""
         return self.token is not None
 
     def begin(self, mechanism: str) -> ClientLogin:
-        """Begin a login by the mechanism that the broker wants.
+        """Begin a login with the mechanism that the broker has requested.
 
         Raises:
-            AuthenticationFailed: it is another kind of login.
+            AuthenticationFailed: these credentials cannot be used with that mechanism.
         """
         if mechanism == "OAUTHBEARER" and self.token is not None:
             return _TokenLogin(self.token)
@@ -45,10 +47,10 @@ class Credentials(msgspec.Struct, frozen=True):
         return ScramClient(mechanism, self.user, self.password)
 
     async def renew(self, compute: Callable[[Callable[[], Any]], Awaitable[Any]]) -> Credentials:
-        """The same for the next connection, with the token that the function returns now.
+        """Return the credentials for a new connection, calling the token function if there is one.
 
         Raises:
-            AuthenticationFailed: it returns none.
+            AuthenticationFailed: the token function raised an exception, or did not return a string.
         """
         if not callable(self.token):
             return self
@@ -67,31 +69,31 @@ class ClientLogin(Protocol):
     """The client's side of one login."""
 
     def first(self) -> bytes:
-        """The first message."""
+        """Return the client's first message."""
 
     def prove(self, challenge: bytes) -> bytes:
-        """Answer the broker's challenge, which may take some ten milliseconds.
+        """Return the response to the broker's challenge. This may take tens of milliseconds.
 
         Raises:
             AuthenticationFailed: the challenge is invalid.
         """
 
     def check(self, answer: bytes) -> None:
-        """Check the broker's last message.
+        """Verify the broker's final message.
 
         Raises:
-            AuthenticationFailed: it is none of the cluster's.
+            AuthenticationFailed: the message does not prove that the broker belongs to the cluster.
         """
 
 
 class _TokenLogin:
-    """A login with one message."""
+    """The client's side of an OAUTHBEARER login, which consists of a single message."""
 
     def __init__(self, token: str) -> None:
         self._token = token
 
     def first(self) -> bytes:
-        from raftlog.security.oauth import encode_token  # here, because it imports an HTTP client
+        from raftlog.security.oauth import encode_token  # Imported lazily, because it loads an HTTP client.
 
         return encode_token(self._token)
 
@@ -99,11 +101,11 @@ class _TokenLogin:
         raise AuthenticationFailed("the broker asks for more than the token")
 
     def check(self, answer: bytes) -> None:
-        """The certificate of the broker has proved who it is."""
+        """Do nothing, because the broker's TLS certificate has already proved its identity."""
 
 
 def check_credentials(user: object, password: object, token: object) -> None:
-    """Raise ConfigError unless there are a user and a password, or a token."""
+    """Raise ConfigError unless either a user and a password, or a token, are given."""
     if token is not None:
         if user is not None or password is not None:
             raise ConfigError("a token names its user: give either token=, or user= and password=")

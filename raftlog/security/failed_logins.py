@@ -1,8 +1,8 @@
-"""Answers to logins come later and later while logins fail.
+"""Delays login responses after repeated failures, to slow down password guessing.
 
-Failures are counted for each address, and for each user at an address. So nobody can slow down a user who
-comes from another address. Right and wrong passwords wait equally long, because an early answer would tell
-them apart.
+Failures are counted per address, and per user at an address, so an attacker cannot slow down a user who
+connects from another address. Right and wrong passwords are delayed equally, because an early response would
+reveal the right one.
 """
 
 from __future__ import annotations
@@ -11,39 +11,41 @@ from collections.abc import Callable
 from typing import Final, TypeAlias
 
 USER_FREE: Final = 3
-"""So many mistakes of one user at one address cost nothing."""
+"""The number of failed logins by one user from one address that cause no delay."""
 ADDRESS_FREE: Final = 30
-"""The same of all users at an address, which may be that of many clients."""
+"""The number of failed logins by all users from one address that cause no delay. It is high because many
+clients may share an address.
+"""
 FIRST_DELAY_S: Final = 0.05
-"""After the first further failure. It doubles with each."""
+"""The delay after the first failure beyond the free ones. It doubles with each further failure."""
 DELAY_MAX_S: Final = 1.0
 FORGOTTEN_S: Final = 300.0
-"""Failures count until there was none for so long."""
+"""Failures are forgotten after this long without a new one."""
 REMEMBERED_MAX: Final = 10_000
 
 _Key: TypeAlias = tuple[str, str | None]
-"""(address, user), or (address, None) for all users there."""
+"""The key of a failure counter: (address, user), or (address, None) for all users at that address."""
 
 
 class FailedLogins:
-    """Says how long a login has to wait for its answer.
+    """Counts failed logins, and computes how long to delay the response to a login.
 
     Args:
-        clock: seconds, never going back.
+        clock: a monotonic clock, in seconds.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._failures: dict[_Key, tuple[int, float]] = {}
-        """How many, and when the last was; the earliest first."""
+        """The (count, time of the last failure) for each key, ordered from oldest to newest."""
 
     def delay_s(self, host: str, user: str) -> float:
-        """How long the answer to a login that is checked now has to wait."""
+        """Return how long to delay the response to a login by this user from this address."""
         over = max(self._count((host, user)) - USER_FREE, self._count((host, None)) - ADDRESS_FREE)
         return min(FIRST_DELAY_S * 2 ** min(over - 1, 10), DELAY_MAX_S) if over > 0 else 0.0
 
     def failed(self, host: str, user: str) -> None:
-        """A login has failed."""
+        """Record a failed login."""
         for key in ((host, user), (host, None)):
             count = self._count(key) + 1
             self._failures.pop(key, None)
@@ -52,8 +54,11 @@ class FailedLogins:
             del self._failures[next(iter(self._failures))]
 
     def succeeded(self, host: str, user: str) -> None:
-        """The user has logged in, so its mistakes there are forgotten. Those of the address are not: else
-        somebody with a password of its own could guess those of others at full speed."""
+        """Forget this user's failures at this address after a successful login.
+
+        The address's own count is kept. Otherwise an attacker with one valid password could reset it, and
+        guess other passwords at full speed.
+        """
         self._failures.pop((host, user), None)
 
     def _count(self, key: _Key) -> int:

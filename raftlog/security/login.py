@@ -1,8 +1,8 @@
-"""Logins of users, by whatever protocol and mechanism they come.
+"""User logins, independent of the protocol and the SASL mechanism.
 
-A connection begins an :class:`Attempt`, and passes it what the client sends until it has a :class:`Login`.
-From then on :class:`Authenticator` watches whether that still counts. The connection closes when its user is
-dropped or gets another password, and within CHECK_S after its token has expired.
+A connection starts an :class:`Attempt`, and feeds it the client's messages until it yields a :class:`Login`.
+From then on, :class:`Authenticator` monitors whether the login is still valid. The connection is closed when
+its user is dropped or gets a new password, and within CHECK_S after its token expires.
 """
 
 from __future__ import annotations
@@ -26,40 +26,40 @@ from raftlog.security.users import User, Verifier
 PLAIN: Final = "PLAIN"
 OAUTHBEARER: Final = "OAUTHBEARER"
 CHECK_S: Final = 5.0
-"""How often logins are checked again."""
+"""The interval at which existing logins are revalidated."""
 _PROVED_MAX: Final = 10_000
 
 
 class Users(Protocol):
-    """The users and settings that apply now."""
+    """A view of the cluster's current users and security settings."""
 
     @property
     def settings(self) -> SecurityConfig: ...
 
     @property
     def users(self) -> Mapping[str, User]:
-        """By name."""
+        """The users, by name."""
 
     @property
     def revision(self) -> int:
-        """It changes with the users and the settings."""
+        """A number that changes whenever the users or the settings change."""
 
 
 class Connection(Protocol):
     """A connection whose client has logged in."""
 
     def close(self, error: Exception | None = None) -> None:
-        """Close at once."""
+        """Close the connection immediately."""
 
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A login that has succeeded.
+    """A successful login.
 
     Attributes:
-        name: the user's.
-        mechanism: whose verifier the password was checked with.
-        verifier: that one; None: there was a token.
+        name: the user's name.
+        mechanism: the SCRAM mechanism whose verifier checked the password, or OAUTHBEARER.
+        verifier: the verifier that checked the password, or None for a token login.
         expires_ms: when the token expires, in ms since the epoch.
     """
 
@@ -70,19 +70,19 @@ class Login:
 
     @property
     def principal(self) -> str:
-        """The user, as in ACLs."""
+        """The user's principal, as it is written in ACLs."""
         return f"User:{self.name}"
 
 
 class Authenticator:
-    """Checks logins, and ends connections whose login no longer counts.
+    """Verifies logins, and closes connections whose login is no longer valid.
 
     Args:
-        users: those of the cluster.
-        secret: the cluster's.
+        users: the cluster's users and security settings.
+        secret: the cluster's secret.
         wall_ms: the wall clock.
-        compute: does work that would hold up the event loop.
-        audit: notes who could not log in.
+        compute: runs CPU-heavy or blocking work off the event loop.
+        audit: the audit log, which records failed logins.
     """
 
     def __init__(
@@ -101,7 +101,7 @@ class Authenticator:
         self.tokens: Final = Tokens(wall_ms, compute)
         self._secret: Final = secret
         self._watched: dict[Connection, tuple[Login, float]] = {}
-        """Connection -> its login, and when that ends at the latest (monotonic time)."""
+        """Maps each connection to its login and the latest loop time at which that login expires."""
         self._timer: asyncio.TimerHandle | None = None
         self._checked_revision = -1
         self._proved: set[bytes] = set()
@@ -109,7 +109,7 @@ class Authenticator:
         self._sampled: tuple[int, dict[str | None, list[tuple[str, int, int]]]] = (-1, {})
 
     def mechanisms(self, *, is_encrypted: bool) -> tuple[str, ...]:
-        """Those by which a client can log in on a connection with or without TLS."""
+        """Return the SASL mechanisms that are offered on a connection with or without TLS."""
         if not is_encrypted:
             return tuple(HASHES)
         has_tokens = self.users.settings.oauth_keys is not None
@@ -119,12 +119,12 @@ class Authenticator:
         """Begin a login.
 
         Args:
-            mechanism: the client's choice.
-            host: the address that it comes from.
+            mechanism: the SASL mechanism that the client has chosen.
+            host: the client's address.
             is_encrypted: whether the connection uses TLS.
 
         Raises:
-            AuthenticationFailed: this mechanism is not offered here.
+            AuthenticationFailed: the mechanism is not offered on this connection.
         """
         offered = self.mechanisms(is_encrypted=is_encrypted)
         if mechanism not in offered:
@@ -144,28 +144,29 @@ class Authenticator:
         return Attempt(self, exchange, mechanism, host)
 
     def failed(self, host: str, attempt: Attempt | None, error: AuthenticationFailed) -> None:
-        """Note that a client from this address could not log in."""
+        """Record that a client at this address failed to log in."""
         user, mechanism = ("", "") if attempt is None else (attempt.name[:100], attempt.mechanism)
         self._audit.login_failed(host, user, mechanism, str(error))
         if attempt is not None:
             self._failures.failed(host, user)
 
     async def wait_after_failures(self, attempt: Attempt) -> None:
-        """Hold back the answer that says whether a login has succeeded."""
+        """Delay the outcome of a login, if there have been recent failures for its user or address."""
         delay_s = self._failures.delay_s(attempt.host, attempt.name[:100])
         if delay_s:
             await asyncio.sleep(delay_s)
 
     def succeeded(self, attempt: Attempt) -> None:
-        """Forget the mistakes that the user has made before."""
+        """Forget the user's earlier failed logins from this address."""
         self._failures.succeeded(attempt.host, attempt.name[:100])
 
     def find(self, name: str, mechanism: str | None = None) -> tuple[str, Verifier]:
-        """A mechanism of SCRAM and the user's verifier for it; without ``mechanism``, any that the user has.
+        """Return a SCRAM mechanism and the user's verifier for it. If ``mechanism`` is None, use any that the
+        user has.
 
-        For an unknown user the verifier is made up, always the same, and no password fits. It looks like that
-        of another user. So nobody learns who is a user from salts, numbers of iterations, or the time it
-        takes.
+        An unknown user gets a fake verifier that matches no password. It is the same on every call, and
+        resembles a real user's verifier, so that salts, iteration counts and timing do not reveal which users
+        exist.
         """
         seed = hmac.digest(self._secret, f"raftlog unknown user {mechanism} {name}".encode(), "sha512")
         samples = self._samples.get(mechanism) or [(mechanism or next(iter(HASHES)), ITERATIONS, SALT_BYTES)]
@@ -180,8 +181,11 @@ class Authenticator:
         return made_up if found is None else (mechanism, found)
 
     async def is_password(self, password: str, mechanism: str, verifier: Verifier) -> bool:
-        """Whether this password fits. One that did is recognised from then on, so that many clients can
-        connect again at once. Others are tried one by one, and cannot keep more than one processor busy."""
+        """Return whether the password matches the verifier.
+
+        Matches are cached, so that many clients can reconnect at once. Other passwords are checked one at a
+        time, so that guessing cannot occupy more than one CPU.
+        """
         mark = hmac.digest(self._secret, verifier.stored_key + password.encode(), "sha256")
         if mark in self._proved:
             return True
@@ -195,7 +199,9 @@ class Authenticator:
 
     @property
     def _samples(self) -> dict[str | None, list[tuple[str, int, int]]]:
-        """What verifiers look like: by mechanism, and under None the first of each user."""
+        """The (mechanism, iterations, salt length) of the real verifiers by mechanism, as templates for fake
+        ones. The key None holds each user's first verifier.
+        """
         if self._sampled[0] != self.users.revision:
             samples: dict[str | None, list[tuple[str, int, int]]] = {}
             for user in self.users.users.values():
@@ -209,10 +215,10 @@ class Authenticator:
     # -- whether a login still counts ------------------------------------------------------------------------
 
     def watch(self, connection: Connection, login: Login) -> None:
-        """Close the connection when the login no longer counts. A later login replaces the one before.
+        """Close the connection once its login is no longer valid. A later login replaces the previous one.
 
-        A token ends when the wall clock says so, and at the latest when it has lived as long as it had left
-        now: nobody gains time if the clock is set back.
+        A token expires by the wall clock, but no later than after its current remaining lifetime, so setting
+        the clock back does not extend it.
         """
         left_s = self.lifetime_ms(login) / 1000 or math.inf
         self._watched[connection] = login, asyncio.get_running_loop().time() + left_s
@@ -220,11 +226,13 @@ class Authenticator:
             self._start_timer()
 
     def forget(self, connection: Connection) -> None:
-        """The connection has ended."""
+        """Stop watching a connection that has closed."""
         self._watched.pop(connection, None)
 
     def refusal(self, login: Login, ends: float = math.inf) -> AuthenticationFailed | None:
-        """Why a login does not count any more; None: it does. ``ends``: when it ends at the latest."""
+        """Return the reason why a login is no longer valid, or None if it is still valid. ``ends`` is the
+        latest loop time at which it expires.
+        """
         is_over = asyncio.get_running_loop().time() >= ends
         if login.expires_ms is not None and (is_over or login.expires_ms <= self.wall_ms()):
             return AuthenticationFailed(f"the token of {login.principal} has expired")
@@ -237,7 +245,9 @@ class Authenticator:
         return None
 
     def lifetime_ms(self, login: Login | None) -> int:
-        """For how long a login counts; 0: as long as the user has this password."""
+        """Return the remaining lifetime of a login, or 0 if it lasts as long as the user's password is
+        unchanged.
+        """
         if login is None or login.expires_ms is None:
             return 0
         return max(login.expires_ms - self.wall_ms(), 1)
@@ -246,8 +256,11 @@ class Authenticator:
         self._timer = asyncio.get_running_loop().call_later(CHECK_S, self._check)
 
     def metadata_applied(self) -> None:
-        """Close the connections of users who were dropped or got another password. Called in the step that
-        has applied newer metadata: the next user of that name may have other permissions."""
+        """Close the connections of users who were dropped or whose password changed.
+
+        This must be called synchronously when newer metadata is applied, because a new user with the same
+        name may have different permissions.
+        """
         if self._watched and self.users.revision != self._checked_revision:
             self._close_refused()
 
@@ -267,7 +280,7 @@ class Authenticator:
                     connection.close(error)
 
     def close(self) -> None:
-        """Check nothing any more."""
+        """Stop watching all connections."""
         if self._timer is not None:
             self._timer.cancel()
         self._watched.clear()
@@ -277,9 +290,9 @@ class Attempt:
     """One client's attempt to log in.
 
     Attributes:
-        mechanism: which the client has chosen.
-        host: the address that the client comes from.
-        login: None until it has succeeded.
+        mechanism: the SASL mechanism that the client has chosen.
+        host: the client's address.
+        login: the result, which is None until the attempt has succeeded.
     """
 
     def __init__(self, authenticator: Authenticator, exchange: _Exchange, mechanism: str, host: str) -> None:
@@ -291,14 +304,16 @@ class Attempt:
 
     @property
     def name(self) -> str:
-        """The user's name, as far as it is known. Nothing is proved yet."""
+        """The user name that the client claims, or "" if it is not known yet. It is unverified until the
+        login succeeds.
+        """
         return self._exchange.name
 
     async def step(self, message: bytes) -> bytes:
-        """Answer the client's next message.
+        """Process the client's next message, and return the response.
 
         Raises:
-            AuthenticationFailed: the login has failed, and cannot go on.
+            AuthenticationFailed: the login has failed, and the attempt cannot continue.
         """
         authenticator = self._authenticator
         try:
@@ -309,20 +324,20 @@ class Attempt:
         if login is not None:
             await authenticator.wait_after_failures(self)
             if (refusal := authenticator.refusal(login)) is not None:
-                raise refusal  # it has changed meanwhile
+                raise refusal  # The user changed, or the token expired, during the login.
             authenticator.succeeded(self)
         self.login = login
         return answer
 
 
 class _Exchange(Protocol):
-    """A mechanism's messages."""
+    """The server's side of the message exchange of one SASL mechanism."""
 
     name: str
-    """The user's, as far as it is known."""
+    """The user name that the client claims, or "" if it is not known yet."""
 
     async def step(self, message: bytes) -> tuple[bytes, Login | None]:
-        """The answer, and the login with the last one."""
+        """Process a client message. Return the response, and the login if this was the final step."""
 
 
 class _Scram:
@@ -370,14 +385,14 @@ class _Token:
 
 
 def decode_plain(message: bytes) -> tuple[str, str]:
-    """The user's name and password in a message of SASL's mechanism PLAIN (RFC 4616).
+    """Return the user name and password from a SASL PLAIN message (RFC 4616).
 
     Raises:
-        AuthenticationFailed: it is no such message, or asks to act as another user.
+        AuthenticationFailed: the message is malformed, or asks to act as another user.
     """
     try:
         identity, name, password = message.decode().split("\0")
-    except ValueError:  # also if it is not UTF-8
+    except ValueError:  # This includes UnicodeDecodeError.
         raise AuthenticationFailed("PLAIN: the message is not [identity] NUL user NUL password") from None
     if not name or identity not in ("", name):
         raise AuthenticationFailed("PLAIN: a user acts only as itself")

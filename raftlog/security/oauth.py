@@ -1,7 +1,7 @@
-"""Logins with a token (SASL's mechanism OAUTHBEARER, RFC 7628): a JWT that an identity provider has signed.
+"""Token logins (SASL OAUTHBEARER, RFC 7628), with a JWT that an identity provider has signed.
 
-The keys come from the file or the address in the setting ``oauth_keys``, and from nowhere else: an address in
-a token is ignored, and so are redirects and proxies.
+The verification keys come only from the file or URL in the ``oauth_keys`` setting. URLs inside a token are
+ignored, redirects are not followed, and proxies are not used.
 """
 
 from __future__ import annotations
@@ -28,39 +28,42 @@ ALGORITHMS: Final = {
     "EC": ["ES256", "ES384", "ES512"],
     "OKP": ["EdDSA"],
 }
-"""Type of a key -> how it may sign. With symmetric keys, whoever can check a token could also make one."""
+"""The allowed signature algorithms for each key type. Symmetric keys are excluded, because a party that can
+verify a token with one could also forge tokens.
+"""
 READ_AGAIN_MS: Final = 300_000
-"""The keys are read again when they are so old."""
+"""The keys are reloaded when they are older than this."""
 UNKNOWN_KEY_MS: Final = 10_000
-"""For a token whose key is unknown, the keys are read again at most so often."""
+"""The minimum interval between reloads of the keys that are triggered by a token with an unknown key."""
 TIMEOUT_S: Final = 3.0
 KEYS_BYTES_MAX: Final = 1 << 20
 
 
 class Key(NamedTuple):
-    """A key by which tokens are checked."""
+    """A public key that verifies tokens."""
 
     key_id: str | None
     public: Any
     algorithms: list[str]
-    """How it may sign."""
+    """The signature algorithms that are allowed with this key."""
 
 
 def encode_token(token: str) -> bytes:
-    """The message of a client that logs in with this token."""
+    """Return the OAUTHBEARER message with which a client presents this token."""
     return f"n,,\1auth=Bearer {token}\1\1".encode()
 
 
 def decode_token(message: bytes) -> tuple[str, str]:
-    """The token, and the user as whom the client wants to act; empty: whom the token names.
+    """Parse an OAUTHBEARER message into (token, authorization id). An empty authorization id means the
+    token's own user.
 
     Raises:
-        AuthenticationFailed: it is no such message.
+        AuthenticationFailed: the message is malformed.
     """
     try:
         header, *pairs, last, end = message.decode().split("\1")
         binding, identity, rest = header.split(",")
-    except ValueError:  # also if it is not UTF-8
+    except ValueError:  # This includes UnicodeDecodeError.
         raise AuthenticationFailed("OAUTHBEARER: an invalid message") from None
     values = dict(pair.split("=", 1) for pair in pairs if "=" in pair)
     scheme, _, token = values.get("auth", "").partition(" ")
@@ -71,11 +74,11 @@ def decode_token(message: bytes) -> tuple[str, str]:
 
 
 class Tokens:
-    """Checks tokens by the cluster's settings.
+    """Verifies tokens according to the cluster's security settings.
 
     Args:
         wall_ms: the wall clock.
-        compute: does work that would hold up the event loop.
+        compute: runs CPU-heavy or blocking work off the event loop.
     """
 
     def __init__(
@@ -89,10 +92,10 @@ class Tokens:
         self._reading = asyncio.Lock()
 
     async def check(self, token: str, settings: SecurityConfig) -> tuple[str, int]:
-        """The user whom a token names, and when it expires, in ms since the epoch.
+        """Verify a token, and return its user name and its expiry time in ms since the epoch.
 
         Raises:
-            AuthenticationFailed: it is invalid, or its key cannot be found.
+            AuthenticationFailed: the token is invalid, or its key cannot be found.
         """
         key_id = await self._compute(partial(read_key_id, token))
         keys = await self._find(key_id, settings.oauth_keys or "")
@@ -122,12 +125,12 @@ class Tokens:
 
 
 def read_key_id(token: str) -> str | None:
-    """The id of the key by which a token says that it was signed.
+    """Return the key id from a token's unverified header, or None if it has none.
 
     Raises:
-        AuthenticationFailed: it is no token.
+        AuthenticationFailed: the token is malformed.
     """
-    import jwt  # here, because it takes a while
+    import jwt  # Imported lazily, because the import is slow.
 
     try:
         return jwt.get_unverified_header(token).get("kid")
@@ -136,16 +139,22 @@ def read_key_id(token: str) -> str | None:
 
 
 def find_keys(keys: Sequence[Key], key_id: str | None) -> list[Key]:
-    """The keys by which a token may have been signed that names this one, or none. Neither keys nor tokens
-    need to have an id (RFC 7515, section 4.1.4; RFC 7517, section 4.5)."""
+    """Return the keys that may have signed a token with this key id.
+
+    The id is optional in both keys and tokens (RFC 7515, section 4.1.4; RFC 7517, section 4.5), so ``key_id``
+    may be None.
+    """
     if key_id is None and len(keys) == 1:
         return [*keys]
     return [key for key in keys if key.key_id == key_id] or [key for key in keys if key.key_id is None]
 
 
 def read_claims(token: str, keys: Sequence[Key], settings: SecurityConfig) -> tuple[str, int]:
-    """See :meth:`Tokens.check`. One of the keys has to have signed the token. A token that names an audience
-    is for nobody else (RFC 7519, section 4.1.3), so it is refused if this cluster has no such name."""
+    """Verify a token against the keys, and return its user name and its expiry time in ms since the epoch.
+
+    One of the keys must have signed the token. A token with an audience is valid only for that audience (RFC
+    7519, section 4.1.3), so it is rejected unless it matches ``oauth_audience``.
+    """
     import jwt
 
     *others, key = keys
@@ -179,12 +188,14 @@ def read_claims(token: str, keys: Sequence[Key], settings: SecurityConfig) -> tu
 
 
 def read_keys(source: str) -> list[Key]:
-    """The keys for signatures in a file or at an address. A set may also have some for encryption (``use``,
-    ``key_ops``), and say how a key signs (``alg``): RFC 7517, section 4.
+    """Read the signature keys from a JSON Web Key Set in a file or at a URL.
+
+    Encryption keys (``use``, ``key_ops``) are skipped, and a key's ``alg`` restricts its algorithms (RFC
+    7517, section 4).
 
     Raises:
-        OSError: it cannot be read.
-        ValueError: it is no set of keys (RFC 7517).
+        OSError: the source cannot be read.
+        ValueError: the source is not a valid key set (RFC 7517).
     """
     if source.startswith(("https:", "http:")):
         with _opener.open(source, timeout=TIMEOUT_S) as answer:
@@ -210,7 +221,7 @@ def _operations(key: dict[str, Any]) -> list[str]:
 
 
 def _read_key(data: dict[str, Any]) -> Iterator[Key]:
-    """The key, if this release knows its kind."""
+    """Yield the parsed key, or nothing if its type or algorithm is not supported."""
     from jwt import PyJWK, PyJWKError
 
     algorithms = ALGORITHMS.get(data["kty"], [])

@@ -1,4 +1,4 @@
-"""The names of the limits in a quota, which are Kafka's."""
+"""The limits that a quota can set, under their Kafka names."""
 
 from __future__ import annotations
 
@@ -14,21 +14,22 @@ LIMITS: Final = {
     "consumer_byte_rate": "bytes read per second",
     "request_percentage": "time of the broker's event loop, in percent",
 }
-"""Name -> what is limited, on each broker."""
+"""Maps each limit's name to a description of what it limits. Limits apply per broker."""
 QuotaKey: TypeAlias = tuple[str | None, str | None]
-"""Whose quota it is: (user, client id). An empty text stands for every one without a quota of its own, None
-for: whatever it is."""
+"""Identifies a quota as (user, client id). An empty string is the default for every user or client id that
+has no quota of its own. None means that the quota does not depend on that part.
+"""
 
 
 def changed_limits(before: Mapping[str, float], changes: Mapping[str, float | None]) -> dict[str, float]:
-    """Change the limits of a quota.
+    """Return the limits of a quota after applying changes to them.
 
     Args:
-        before: all that there are.
-        changes: name -> limit; None: there is none any more.
+        before: the quota's current limits.
+        changes: the new limits by name. None removes a limit.
 
     Raises:
-        ConfigError: a name is unknown, or a limit is no number above 0.
+        ConfigError: a name is unknown, or a limit is not a positive number.
     """
     limits = dict(before)
     for name, value in changes.items():

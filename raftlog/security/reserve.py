@@ -1,13 +1,15 @@
-"""Where all users share a limit, no single one may use it up: the last tenth is for those who have few."""
+"""Keeps one user from exhausting a limit that all users share. The last tenth is reserved for users who hold
+only a few items.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
 FEW: Final = 10
-"""Who has so many gets nothing of the reserve."""
+"""A user who already holds this many items may not use the reserved last tenth of a shared limit."""
 
 
 def is_reserved(taken: int, limit: int) -> bool:
-    """Whether only the reserve is left."""
+    """Return whether only the reserved last tenth of ``limit`` is left."""
     return taken >= limit - limit // 10

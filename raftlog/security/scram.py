@@ -1,5 +1,5 @@
-"""SCRAM-SHA-256 and SCRAM-SHA-512 (RFC 5802, RFC 7677): both sides prove that they know a password, or what
-was derived from it, and neither sends it.
+"""SCRAM-SHA-256 and SCRAM-SHA-512 (RFC 5802, RFC 7677): both sides prove that they know a password, or keys
+derived from it, without sending it.
 
 ::
 
@@ -9,9 +9,9 @@ was derived from it, and neither sends it.
       c=biws,r=<the same>,p=<proof>               ->
                                                   <-   v=<signature>
 
-Names and passwords are used as they are, in UTF-8, as Kafka's clients do. They do not apply SASLprep, so a
-library that does would compute other keys for some passwords. The cryptography is that of :mod:`hashlib` and
-:mod:`hmac`.
+Names and passwords are used unchanged, in UTF-8, as in Kafka's clients. Those clients do not apply SASLprep,
+so a library that applies it would derive different keys for some passwords. The cryptographic primitives come
+from :mod:`hashlib` and :mod:`hmac`.
 """
 
 from __future__ import annotations
@@ -28,42 +28,47 @@ from raftlog.errors import AuthenticationFailed, ConfigError
 from raftlog.security.users import Verifier
 
 HASHES: Final = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
-"""Mechanism -> name of its hash function."""
+"""Maps each SCRAM mechanism to the name of its hash function."""
 ITERATIONS: Final = 16_384
-"""Of new verifiers: the most that Kafka's tools accept. They cost whoever knows the password 10 to 30 ms of
-processor time per login, and whoever guesses it the same per guess. The broker computes none of them."""
+"""The iteration count of new verifiers, which is the highest that Kafka's tools accept. It costs a client 10
+to 30 ms of CPU time per login, and an attacker the same per guess. The broker computes no iterations during a
+SCRAM login.
+"""
 SALT_BYTES_MAX: Final = 1024
-"""Users choose their own, and every broker stores it."""
+"""The maximum length of a salt. It is limited because clients choose the salt and every broker stores it."""
 ITERATIONS_MIN: Final = 4096
-"""As in Kafka and RFC 7677. A client does not answer to less, so that nobody can ask for a proof that is easy
-to guess the password from."""
+"""The minimum iteration count, as in Kafka and RFC 7677. A client rejects a lower count, so that a fake
+server cannot obtain a proof from which the password is easy to guess.
+"""
 ITERATIONS_MAX: Final = 1_000_000
 SALT_BYTES: Final = 24
 _NONCE_BYTES: Final = 24
 _UNBOUND: Final = ("n", "y")
-"""What may precede the client's first message: no channel binding, and no other identity."""
+"""The accepted GS2 flags at the start of the client's first message. Both mean that no channel binding is
+used.
+"""
 
 
 def make_verifier(
     password: str, mechanism: str, *, salt: bytes | None = None, iterations: int = ITERATIONS
 ) -> Verifier:
-    """Derive what a broker stores of a password. It takes some ten milliseconds.
+    """Derive the verifier that a broker stores for a password. This takes tens of milliseconds.
 
     Args:
-        password: any text.
+        password: any string.
         mechanism: one of HASHES.
-        salt: random bytes; None: new ones.
-        iterations: of the hash function.
+        salt: the salt. By default, a random one is generated.
+        iterations: the number of PBKDF2 iterations.
     """
     salt = secrets.token_bytes(SALT_BYTES) if salt is None else salt
     return verifier_of(_salted(password, mechanism, salt, iterations), mechanism, salt, iterations)
 
 
 def make_verifiers(password: str) -> dict[str, Verifier]:
-    """The verifiers for all mechanisms, for :class:`raftlog.security.users.User`.
+    """Derive a password's verifiers for all mechanisms, as stored in :class:`raftlog.security.users.User`.
 
     Raises:
-        ConfigError: nobody can log in with such a password.
+        ConfigError: the password is empty, is not a string, or cannot be encoded as UTF-8.
     """
     if not isinstance(password, str) or not password:
         raise ConfigError("a password is a text that is not empty")
@@ -72,12 +77,12 @@ def make_verifiers(password: str) -> dict[str, Verifier]:
     except UnicodeEncodeError:
         raise ConfigError(
             "the password is not encoded in UTF-8"
-        ) from None  # the cause would name a part of it
+        ) from None  # The original exception would reveal part of the password.
     return {mechanism: make_verifier(password, mechanism) for mechanism in HASHES}
 
 
 def verifier_of(salted_password: bytes, mechanism: str, salt: bytes, iterations: int) -> Verifier:
-    """The verifier for a password that is salted already, as Kafka's tools send it (KIP-554)."""
+    """Derive the verifier from an already salted password, as Kafka's tools send it (KIP-554)."""
     digest = HASHES[mechanism]
     client_key = hmac.digest(salted_password, b"Client Key", digest)
     server_key = hmac.digest(salted_password, b"Server Key", digest)
@@ -85,16 +90,16 @@ def verifier_of(salted_password: bytes, mechanism: str, salt: bytes, iterations:
 
 
 def is_password(password: str, mechanism: str, verifier: Verifier) -> bool:
-    """Whether this is the password from which the verifier was made. It takes as long as to make one."""
+    """Return whether the verifier was derived from this password. This is as slow as deriving a verifier."""
     made = make_verifier(password, mechanism, salt=verifier.salt, iterations=verifier.iterations)
     return hmac.compare_digest(made.stored_key, verifier.stored_key)
 
 
 def check_verifier(mechanism: str, verifier: Verifier) -> None:
-    """Check a verifier that somebody else has made.
+    """Validate a verifier that a client has supplied.
 
     Raises:
-        ConfigError: it is not one of this mechanism, or has too few or too many iterations.
+        ConfigError: the verifier does not fit the mechanism, or has too few or too many iterations.
     """
     if mechanism not in HASHES:
         raise ConfigError(f"unknown mechanism {mechanism!r}: there are {', '.join(HASHES)}")
@@ -110,16 +115,16 @@ def check_verifier(mechanism: str, verifier: Verifier) -> None:
 
 
 class ScramServer:
-    """The server's side of one login.
+    """The server's side of one SCRAM login.
 
     Args:
         mechanism: one of HASHES.
-        find: returns the verifier for a user's name. It has to return one for unknown names, too, so that
-            nobody learns which exist.
+        find: returns the verifier for a user name. It must also return one for unknown names, so that clients
+            cannot find out which users exist.
 
     Attributes:
-        name: of the user, after :meth:`challenge`.
-        verifier: of the user, after :meth:`challenge`.
+        name: the user's name, set by :meth:`challenge`.
+        verifier: the user's verifier, set by :meth:`challenge`.
     """
 
     def __init__(self, mechanism: str, find: Callable[[str], Verifier]) -> None:
@@ -130,10 +135,10 @@ class ScramServer:
         self.verifier: Verifier
 
     def challenge(self, message: bytes) -> bytes:
-        """Answer the client's first message.
+        """Process the client's first message, and return the challenge.
 
         Raises:
-            AuthenticationFailed: it is no such message.
+            AuthenticationFailed: the message is invalid.
         """
         binding, _, rest = _text(message).partition(",")
         other, _, bare = rest.partition(",")
@@ -152,7 +157,7 @@ class ScramServer:
         return answer.encode()
 
     def verify(self, message: bytes) -> bytes:
-        """Check the client's proof, and return the server's.
+        """Verify the client's proof, and return the server's signature.
 
         Raises:
             AuthenticationFailed: the client does not know the password.
@@ -174,12 +179,12 @@ class ScramServer:
 
 
 class ScramClient:
-    """The client's side of one login.
+    """The client's side of one SCRAM login.
 
     Args:
         mechanism: one of HASHES.
-        name: of the user.
-        password: of the user.
+        name: the user's name.
+        password: the user's password.
     """
 
     def __init__(self, mechanism: str, name: str, password: str) -> None:
@@ -190,11 +195,11 @@ class ScramClient:
         self._signature = b""
 
     def first(self) -> bytes:
-        """The first message."""
+        """Return the client's first message."""
         return f"n,,{self._bare}".encode()
 
     def prove(self, challenge: bytes) -> bytes:
-        """Answer the server's challenge. It takes some ten milliseconds.
+        """Return the proof that answers the server's challenge. This takes tens of milliseconds.
 
         Raises:
             AuthenticationFailed: the challenge is invalid.
@@ -217,10 +222,11 @@ class ScramClient:
         return f"{final},p={base64.b64encode(proof).decode()}".encode()
 
     def check(self, answer: bytes) -> None:
-        """Check the server's last message.
+        """Verify the server's final message.
 
         Raises:
-            AuthenticationFailed: the server does not know the user's verifier, so it is none of this cluster.
+            AuthenticationFailed: the server does not know the user's verifier, so it does not belong to this
+                cluster.
         """
         (signature,) = _values(_text(answer), "v")
         if not self._signature or not hmac.compare_digest(_bytes(signature), self._signature):
@@ -228,12 +234,12 @@ class ScramClient:
 
 
 def wrong_password() -> AuthenticationFailed:
-    """The error for an unknown user and for a wrong password, which have to look the same."""
+    """Return the error for both an unknown user and a wrong password, which must be indistinguishable."""
     return AuthenticationFailed("wrong user or password")
 
 
 def new_nonce() -> str:
-    """A nonce, always of the same length. Nobody can guess it."""
+    """Return an unguessable random nonce of fixed length."""
     return secrets.token_urlsafe(_NONCE_BYTES)
 
 
@@ -249,7 +255,9 @@ def _text(message: bytes) -> str:
 
 
 def _values(text: str, *names: str) -> list[str]:
-    """The values of the attributes with which a message has to begin. Extensions behind them are ignored."""
+    """Return the values of the attributes with which a message must begin. Any extensions after them are
+    ignored.
+    """
     given = text.split(",")
     if len(given) < len(names):
         raise AuthenticationFailed("SCRAM: a message lacks attributes")

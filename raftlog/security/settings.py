@@ -1,6 +1,8 @@
-"""The cluster's security settings. They are part of the replicated metadata, and take effect at once on every
-broker when they change. What belongs to one node, such as the files of its certificate, is in
-``raftlog.config.BrokerConfig``."""
+"""The cluster's security settings.
+
+They are part of the replicated metadata, so changes take effect immediately on every broker. Per-node
+settings, such as certificate files, are in ``raftlog.config.BrokerConfig``.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +23,14 @@ def _principal(text: str) -> str:
 
 
 def _split(value: Any) -> Any:
-    """Kafka separates them by semicolons."""
+    """Split a string of principals at semicolons, which is how Kafka separates them."""
     return tuple(filter(None, value.split(";"))) if isinstance(value, str) else value
 
 
 def _key_source(text: str) -> str:
-    """Nobody on the way may change the keys, so an address without TLS has to be on this machine."""
+    """Validate the source of the OAuth keys. Plain HTTP is allowed only for this machine, so that the keys
+    cannot be changed in transit.
+    """
     address = urlsplit(text)
     is_local = address.hostname in ("localhost", "127.0.0.1", "::1")
     if not (text.startswith("/") or address.scheme == "https" or (address.scheme == "http" and is_local)):
@@ -35,7 +39,7 @@ def _key_source(text: str) -> str:
 
 
 def _requested(value: Any) -> Any:
-    """Kafka's word for optional."""
+    """Accept "requested", which is Kafka's word for "optional"."""
     return "optional" if value == "requested" else value
 
 
@@ -48,8 +52,9 @@ _Principal: TypeAlias = Annotated[str, AfterValidator(_principal)]
 
 
 class SecurityConfig(Settings):
-    """Who may connect to the brokers, and how. ``model_dump(exclude_unset=True)`` returns what was set
-    explicitly."""
+    """Settings that control who may connect to the brokers, and how. ``model_dump(exclude_unset=True)``
+    returns the settings that were set explicitly.
+    """
 
     kafka_names: ClassVar[Mapping[str, str]] = {
         "ssl.client.auth": "client_certificates",
@@ -57,35 +62,43 @@ class SecurityConfig(Settings):
     }
 
     tls: Literal["optional", "required"] = "optional"
-    """Every port takes connections with TLS. required: it takes no others."""
+    """Every port accepts TLS connections. With "required", the ports reject connections without TLS."""
     client_certificates: Annotated[Literal["none", "optional", "required"], BeforeValidator(_requested)] = (
         "none"
     )
-    """Whether Kafka clients that connect with TLS have to show a certificate. Who shows one is the user whom
-    it names, and need not log in."""
+    """Whether Kafka clients that connect with TLS must present a certificate. A client that presents one is
+    authenticated as the user that the certificate names, and does not need to log in.
+    """
     principal_rules: Annotated[str, AfterValidator(_rules)] = "DEFAULT"
-    """Who that user is, as in Kafka: the first rule that matches the certificate's subject decides.
-    ``RULE:^CN=(.*?),.*$/$1/,DEFAULT`` takes the common name alone."""
+    """The rules that map a client certificate's subject to a user name. As in Kafka, the first matching rule
+    applies. ``RULE:^CN=(.*?),.*$/$1/,DEFAULT`` uses only the common name.
+    """
     login: Literal["optional", "required"] = "optional"
-    """required: whoever does not know the cluster's secret has to log in as a user."""
+    """With "required", every client that does not know the cluster's secret must log in as a user."""
     oauth_keys: Annotated[str, AfterValidator(_key_source)] | None = None
-    """Public keys by which tokens are checked (a JSON Web Key Set): an https address, or a file on the node
-    of each broker. None: nobody logs in with a token."""
+    """The location of the public keys that verify tokens (a JSON Web Key Set): an https URL, or a file on
+    each broker's node. By default, token logins are disabled.
+    """
     oauth_audience: str | None = None
-    """What tokens have to name as their audience. None: only tokens without an audience are accepted, because
-    an identity provider signs tokens for others, too."""
+    """The audience that tokens must name. If it is not set, only tokens without an audience are accepted,
+    because an identity provider also signs tokens for other services.
+    """
     oauth_issuer: str | None = None
-    """Who has to have issued them; None: whoever has these keys."""
+    """The issuer that tokens must name. If it is not set, any token that is signed with one of the keys is
+    accepted.
+    """
     oauth_user_claim: Annotated[str, Field(min_length=1)] = "sub"
     """The claim in a token that names the user."""
     oauth_clock_skew_s: Annotated[float, Field(ge=0, le=600)] = 30.0
-    """By how much the clocks of brokers and of the issuer may differ."""
+    """How much the clocks of the brokers and the token issuer may differ."""
     super_users: Annotated[tuple[_Principal, ...], BeforeValidator(_split)] = ()
     """Principals that may do everything, such as "User:admin"."""
 
     @property
     def doubt(self) -> str | None:
-        """What may not do what its name says, because something else is missing; None: nothing."""
+        """A warning about settings that are ineffective because another setting is missing, or None if there
+        are none.
+        """
         found = []
         if self.client_certificates == "required" and self.tls != "required":
             needed = "to log in" if self.login == "required" else "neither certificate nor login"
@@ -110,17 +123,17 @@ class SecurityConfig(Settings):
 
 
 def changed_settings(before: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Change the cluster's security settings.
+    """Return the cluster's security settings after applying changes to them.
 
     Args:
-        before: all that are set explicitly.
-        changes: setting -> value; None: its default.
+        before: the settings that are currently set explicitly.
+        changes: the new values by setting name. None resets a setting to its default.
 
     Returns:
-        All that are set explicitly then, as the metadata hold them.
+        The explicitly set settings after the change, in the form that the metadata stores.
 
     Raises:
-        ConfigError: a setting is unknown, or its value invalid.
+        ConfigError: a setting is unknown, or its value is invalid.
     """
     named = SecurityConfig.names_of(changes)
     kept = {name: value for name, value in before.items() if name not in named}

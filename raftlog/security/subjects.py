@@ -1,7 +1,7 @@
-"""Who shows a client certificate: its subject as Kafka writes it, and the rules that make a user's name of
-it.
+"""Maps a client certificate to a user name: formats its subject as Kafka does, and applies the principal
+mapping rules.
 
-Kafka writes the subject as Java does: by RFC 2253, with the last part of the certificate's name first.
+Kafka uses Java's format for subjects, which follows RFC 2253 and puts the last component of the name first.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _WORDS: Final = {
     "0.9.2342.19200300.100.1.1": "UID",
     "0.9.2342.19200300.100.1.25": "DC",
 }
-"""The types of attributes that have a name in RFC 2253."""
+"""Maps the OIDs of the attribute types that RFC 2253 names to those names."""
 _SPECIAL: Final = re.compile(r'[,=+<>#;"\\]')
 _ESCAPED: Final = r"\\\g<0>"
 _SPACE: Final = "\\ "
@@ -36,14 +36,15 @@ _PLACE: Final = re.compile(r"\$(\d)|\\(.)")
 
 
 class PrincipalRules:
-    """Kafka's ``ssl.principal.mapping.rules``: the first rule whose pattern matches the whole subject counts.
+    """Implements Kafka's ``ssl.principal.mapping.rules``. The first rule whose pattern matches the whole
+    subject applies.
 
     Args:
-        text: rules with commas between them: ``DEFAULT`` (the subject as it is), or
-            ``RULE:pattern/replacement/``, perhaps with ``L`` or ``U`` behind it for lower or upper case.
+        text: a comma-separated list of rules. A rule is ``DEFAULT`` (use the subject unchanged) or
+            ``RULE:pattern/replacement/``, optionally followed by ``L`` or ``U`` for lower or upper case.
 
     Raises:
-        ConfigError: this is no list of rules.
+        ConfigError: the text is not a valid list of rules.
     """
 
     def __init__(self, text: str) -> None:
@@ -57,7 +58,7 @@ class PrincipalRules:
             default, pattern, replacement, case = found.groups()
             try:
                 with warnings.catch_warnings():
-                    # It is about what later releases of Python may read.
+                    # A FutureWarning only concerns how later Python releases may parse the pattern.
                     warnings.simplefilter("ignore", FutureWarning)
                     compiled = re.compile(".*" if default else pattern)
             except (re.error, OverflowError, RecursionError) as error:
@@ -69,7 +70,7 @@ class PrincipalRules:
             position = found.end()
 
     def name_of(self, subject: str) -> str:
-        """The user whom this subject names.
+        """Return the user name for a certificate subject.
 
         Raises:
             AuthenticationFailed: no rule matches.
@@ -87,11 +88,11 @@ def _fill(found: re.Match[str], place: re.Match[str]) -> str:
 
 
 rules_of = lru_cache(PrincipalRules)
-"""The rules in a text, which are parsed once."""
+"""Returns the PrincipalRules for a string, cached so that each string is parsed only once."""
 
 
 def subject_of(certificate: bytes) -> str:
-    """The subject of a certificate (DER)."""
+    """Return the subject of a DER-encoded certificate, in Kafka's format."""
     from cryptography import x509
 
     parts = x509.load_der_x509_certificate(certificate).subject.rdns
@@ -110,7 +111,11 @@ def _write(attribute: x509.NameAttribute[str | bytes]) -> str:
 
 
 def _encoded_value(attribute: x509.NameAttribute[str | bytes]) -> bytes:
-    """The attribute's value in DER: a name with it alone is SEQUENCE, SET, SEQUENCE, its type, its value."""
+    """Return the DER encoding of an attribute's value.
+
+    The value is extracted from a name with only this attribute, which is encoded as SEQUENCE, SET, SEQUENCE,
+    type, value.
+    """
     from cryptography import x509
 
     rest = x509.Name([attribute]).public_bytes()
@@ -120,5 +125,5 @@ def _encoded_value(attribute: x509.NameAttribute[str | bytes]) -> bytes:
 
 
 def _head(encoded: bytes) -> int:
-    """The length of tag and length at the beginning of a value in DER."""
+    """Return the size of the header (tag and length) at the start of a DER value."""
     return 2 if encoded[1] < 0x80 else 2 + encoded[1] - 0x80

@@ -1,4 +1,4 @@
-"""Users, and who a connection belongs to."""
+"""Users, and the identity of a connection's client."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ import msgspec
 
 ANYONE: Final = "User:*"
 ANONYMOUS: Final = "User:ANONYMOUS"
-"""Who has not logged in."""
+"""The principal of a client that has not logged in."""
 TRUSTED: Final = "User:raftlog"
-"""Who has proved the cluster's secret."""
+"""The principal of a client that has proved that it knows the cluster's secret."""
 
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """Who sends requests on a connection.
+    """The identity of the client on a connection.
 
     Attributes:
-        principal: as "User:ann".
-        host: the address that it comes from.
-        is_trusted: it has proved the cluster's secret, as brokers, the controller and everything that runs in
-            the Ray cluster do. It may do everything.
+        principal: the client's principal, such as "User:ann".
+        host: the client's address.
+        is_trusted: whether the client has proved that it knows the cluster's secret, as brokers, the
+            controller and all programs in the Ray cluster do. A trusted client may do everything.
     """
 
     principal: str
@@ -31,7 +31,9 @@ class Client:
 
 
 class Verifier(msgspec.Struct, frozen=True, array_like=True):
-    """What a broker stores of a password (RFC 5802): it can check one with it, and log in with it nowhere."""
+    """The SCRAM credential that a broker stores instead of a password (RFC 5802). It can verify a password,
+    but cannot be used to log in.
+    """
 
     iterations: int
     salt: bytes
@@ -43,7 +45,7 @@ class Verifier(msgspec.Struct, frozen=True, array_like=True):
 
 
 class User(msgspec.Struct, frozen=True, array_like=True):
-    """A user with a password. ``verifiers``: by mechanism, such as "SCRAM-SHA-256"."""
+    """A user with a password. ``verifiers`` has one entry per mechanism, such as "SCRAM-SHA-256"."""
 
     name: str
     verifiers: dict[str, Verifier]

@@ -1,7 +1,7 @@
-"""ACLs as people write them: ``allow ann read topic orders``.
+"""Parses and formats ACLs in their human-readable syntax: ``allow ann read topic orders``.
 
-The same words are the arguments of ``raftlog acls`` and of :meth:`raftlog.Log.allow`. Errors say what was
-probably meant.
+The same words are the arguments of ``raftlog acls`` and of :meth:`raftlog.Log.allow`. Error messages suggest
+what was probably meant.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raftlog.security.users import ANONYMOUS, ANYONE, TRUSTED
 from raftlog.telemetry.visible import shell_word
 
 EVERYBODY: Final = "everybody"
-"""Stands for the principal User:*, which a shell would take for names of files."""
+"""The keyword for the principal User:*, which a shell would expand as a file name pattern."""
 _USER: Final = "User:"
 _NAME_MAX: Final = 1000
 _KINDS: Final = {
@@ -38,7 +38,9 @@ _KINDS: Final = {
     "cluster": Resource.CLUSTER,
 }
 _ALL_OF_KIND: Final = {f"{word}s": kind for word, kind in _KINDS.items() if kind is not Resource.CLUSTER}
-"""The plural stands for all resources of that type."""
+"""Maps the plural keywords, such as "topics", to their resource types. A plural means all resources of that
+type.
+"""
 _WORDS: Final = {kind: word for word, kind in _KINDS.items()}
 _APPLICABLE: Final = {
     Resource.TOPIC: "read write create delete alter describe describe-configs alter-configs",
@@ -46,14 +48,14 @@ _APPLICABLE: Final = {
     Resource.TRANSACTIONAL_ID: "write describe",
     Resource.CLUSTER: "create alter describe cluster-action describe-configs alter-configs idempotent-write",
 }
-"""What requests ask for, by type of resource, as in Apache Kafka."""
+"""The operations that requests can require for each resource type, as in Apache Kafka."""
 
 
 def parse_user(text: str) -> str:
-    """Return the name of a user, which may not look like a principal.
+    """Validate and return a user name. It must not look like a principal.
 
     Raises:
-        ConfigError: nobody can have that name.
+        ConfigError: the name is invalid or reserved.
     """
     if isinstance(text, str) and len(text) > _NAME_MAX:
         raise ConfigError(f"a user's name has at most {_NAME_MAX} characters, not {len(text)}")
@@ -67,10 +69,10 @@ def parse_user(text: str) -> str:
 
 
 def parse_principal(text: str) -> str:
-    """Return the principal for a user's name, a principal, or "everybody".
+    """Return the principal for a user name, a principal, or the keyword "everybody".
 
     Raises:
-        ConfigError: it is none of them.
+        ConfigError: the text is none of these.
     """
     if text in (EVERYBODY, "*"):
         return ANYONE
@@ -81,7 +83,7 @@ def parse_principal(text: str) -> str:
 
 
 def check_principal(text: str) -> None:
-    """Raise ConfigError if nobody can have this principal."""
+    """Raise ConfigError if the text is not a valid principal."""
     if text.startswith(_USER) and len(text) > len(_USER) and len(text) <= _NAME_MAX:
         return
     kind, colon, name = text.rpartition(":")
@@ -92,10 +94,10 @@ def check_principal(text: str) -> None:
 
 
 def parse_host(text: str) -> str:
-    """Return an address as connections show it, or "*".
+    """Return an IP address in the canonical form that connections report, or "*".
 
     Raises:
-        ConfigError: it is neither.
+        ConfigError: the text is neither an IP address nor "*".
     """
     if text == ANY_HOST:
         return text
@@ -109,10 +111,10 @@ def parse_host(text: str) -> str:
 
 
 def parse_resource(kind: str, name: str | None = None, *, prefix: bool = False) -> tuple[Resource, str]:
-    """Return a resource's type and name; ANY_NAME for all of a type.
+    """Return a resource's type and name. The name is ANY_NAME for all resources of a type.
 
     Raises:
-        ConfigError, InvalidTopic: there can be no such resource.
+        ConfigError, InvalidTopic: the type or the name is invalid.
     """
     if kind in _ALL_OF_KIND:
         if name is not None or prefix:
@@ -132,7 +134,9 @@ def parse_resource(kind: str, name: str | None = None, *, prefix: bool = False) 
 
 
 def check_name(resource: Resource, name: str, prefix: bool) -> None:
-    """Raise ConfigError or InvalidTopic if no resource can have that name, or one that begins so."""
+    """Raise ConfigError or InvalidTopic if ``name`` is not a valid name (or name prefix) for this type of
+    resource.
+    """
     if not 0 < len(name) <= _NAME_MAX:
         raise ConfigError(f"the name of a resource has 1 to {_NAME_MAX} characters, not {len(name)}")
     if resource is Resource.CLUSTER and (name != CLUSTER_NAME or prefix):
@@ -142,10 +146,10 @@ def check_name(resource: Resource, name: str, prefix: bool) -> None:
 
 
 def parse_operations(text: str, resource: Resource) -> list[Operation]:
-    """Return the operations in a text such as "read,write".
+    """Parse a comma-separated list of operations, such as "read,write".
 
     Raises:
-        ConfigError: there is none of that name, or not for this type of resource.
+        ConfigError: an operation is unknown, or does not apply to this type of resource.
     """
     found = _split_operations(text)
     applicable = ["all", *_APPLICABLE[resource].split()]
@@ -178,19 +182,20 @@ def parse_acls(
     prefix: bool = False,
     host: str = ANY_HOST,
 ) -> tuple[Acl, ...]:
-    """Make the ACLs for a sentence: one for each operation.
+    """Build the ACLs for one human-readable rule, one ACL per operation.
 
     Args:
-        permission: whether to allow or to deny it.
-        user: a name, or "everybody".
-        operations: such as "read" or "read,write".
-        resource: "topic", "group", "transactional-id" or "cluster"; the plural for all of them.
-        name: of the resource.
-        prefix: for all resources whose names begin with ``name``.
-        host: the address that the user comes from.
+        permission: whether to allow or deny the operations.
+        user: a user name, or the keyword "everybody".
+        operations: the operations, such as "read" or "read,write".
+        resource: "topic", "group", "transactional-id" or "cluster". The plural means all resources of that
+            type.
+        name: the name of the resource.
+        prefix: whether the rule applies to all resources whose names begin with ``name``.
+        host: the IP address that the user connects from.
 
     Raises:
-        ConfigError, InvalidTopic: a word is unknown, or they do not fit together.
+        ConfigError, InvalidTopic: a word is unknown, or the words do not fit together.
     """
     words: list[Any] = [operations]
     if isinstance(operations, Iterable) and not isinstance(operations, str):
@@ -210,15 +215,17 @@ def parse_acls(
 def parse_selection(
     words: Sequence[str], *, prefix: bool = False, host: str | None = None
 ) -> Callable[[Acl], bool]:
-    """Return what chooses ACLs by the words with which they are made. What is left out may be anything.
+    """Return a predicate that selects ACLs, using the same words that create them. Omitted words match
+    anything.
 
     Args:
-        words: "allow" or "deny" if it matters, a user, operations, a resource's type and its name.
-        prefix: only ACLs for names that begin so.
-        host: only ACLs for this address.
+        words: optionally "allow" or "deny", followed by a user, operations, a resource type and a resource
+            name.
+        prefix: select only prefixed ACLs.
+        host: select only ACLs for this address.
 
     Raises:
-        ConfigError, InvalidTopic: no ACL can have these words.
+        ConfigError, InvalidTopic: the words cannot describe any ACL.
     """
     given = list(words)
     permission = Permission[given.pop(0).upper()] if given and given[0] in ("allow", "deny") else None
@@ -239,14 +246,14 @@ def parse_selection(
 
 
 def check_acl(acl: Acl) -> None:
-    """Raise ConfigError or InvalidTopic if an ACL could never apply to anybody or anything."""
+    """Raise ConfigError or InvalidTopic if an ACL has an invalid principal, host or resource name."""
     check_principal(acl.principal)
     parse_host(acl.host)
     check_name(acl.resource, acl.name, acl.pattern is Pattern.PREFIXED)
 
 
 def describe_acl(acl: Acl) -> str:
-    """An ACL as the arguments with which ``raftlog acls`` makes it."""
+    """Format an ACL as the ``raftlog acls`` arguments that create it."""
     words = [
         acl.permission.name.lower(),
         describe_principal(acl.principal),
@@ -262,12 +269,12 @@ def describe_acl(acl: Acl) -> str:
 
 
 def describe_operation(operation: Operation) -> str:
-    """An operation as people write it."""
+    """Format an operation in the human-readable syntax, such as "describe-configs"."""
     return operation.name.lower().replace("_", "-")
 
 
 def describe_principal(principal: str) -> str:
-    """A principal as people write it."""
+    """Format a principal in the human-readable syntax, which omits "User:" where that is unambiguous."""
     if principal == ANYONE:
         return EVERYBODY
     name = principal.removeprefix(_USER)
@@ -275,7 +282,7 @@ def describe_principal(principal: str) -> str:
 
 
 def describe_resource(resource: Resource, name: str) -> list[str]:
-    """A resource as people write it: its type, and its name if it needs one."""
+    """Format a resource in the human-readable syntax: its type, followed by its name if it needs one."""
     word = _WORDS.get(resource, resource.name.lower())
     if resource is Resource.CLUSTER:
         return [word]
