@@ -1,9 +1,12 @@
-"""Records, record batches and log frames: their encoding, checks, compression and partitioning.
+"""Records, record batches and log frames: their encoding, validation, compression and partitioning.
 
-Brokers pass batches on as opaque bytes. The package imports nothing of raftlog but ``raftlog.errors``, and no
-asyncio, ray or clock. Begin reading at ``batch`` (the header of Kafka's RecordBatch v2, and what a broker
-checks), then ``codec`` (records to batches and back; only for clients, because importing it loads aiokafka's
-compiled codec), ``control`` (transaction markers), ``frame`` (the log entry around a batch), ``types`` (what
-users see) and ``partitioner``. ``rows`` encodes many records at once; the ``arrow_*`` modules and ``columns``
-do so for Arrow and numpy.
+A *frame* is the stored form of one Raft log entry: a header followed by a record batch or a command. A
+*volume* is a compacted or remote segment file.
+
+Brokers pass batches on as opaque bytes. This package imports nothing from raftlog except ``raftlog.errors``,
+and uses no asyncio, ray or clock. Start reading with ``batch`` (the header of Kafka's RecordBatch v2, and
+what a broker checks). Continue with ``codec`` (records to batches and back; only for clients, because
+importing it loads aiokafka's compiled codec), ``control`` (transaction markers), ``frame`` (the log entry
+around a batch), ``types`` (what users see) and ``partitioner``. ``rows`` encodes many records at once, and
+the ``arrow_*`` modules and ``columns`` do the same for Arrow and numpy.
 """

@@ -22,4 +22,4 @@ Unsigned: TypeAlias = npt.NDArray[np.uint64]
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 Booleans: TypeAlias = npt.NDArray[np.bool_]
 Column: TypeAlias = pa.Array | pa.ChunkedArray | npt.NDArray[np.generic]
-"""Keys or values of many records."""
+"""A column that holds the keys or the values of many records."""

@@ -1,7 +1,8 @@
-"""Checks columns of headers and timestamps, and encodes them for records.
+"""Validates Arrow columns of headers and timestamps, and encodes them for records.
 
-Headers are a list of pairs of ``key`` (text) and ``value`` (bytes), which keeps their order and repeated
-names, or a map. The section of a record is (numbers are zigzag varints)::
+A record's headers are either a map, or a list of pairs of ``key`` (string) and ``value`` (bytes), which
+preserves their order and repeated names. The headers section of an encoded record looks like this (numbers
+are zigzag varints)::
 
     | number of headers | key length | key | value length (-1: null) | value | … |
 
@@ -23,15 +24,16 @@ _IN_A_MS: Final = {"ms": 1, "us": 1_000, "ns": 1_000_000}
 
 
 def timestamps_of(column: pa.ChunkedArray, name: str, null_ms: int) -> Integers:
-    """Read the timestamps of a column in milliseconds, with ``null_ms`` where it is null.
+    """Return a column's timestamps in milliseconds, with ``null_ms`` in place of nulls.
 
     Args:
-        column: integers (milliseconds), or Arrow timestamps of any unit; those without a time zone are UTC.
-        name: of the column, for errors.
-        null_ms: milliseconds since the epoch.
+        column: integers (milliseconds), or Arrow timestamps of any unit. Timestamps without a time zone are
+            taken as UTC.
+        name: the column's name, for error messages.
+        null_ms: the timestamp to use for nulls, in milliseconds since the epoch.
 
     Raises:
-        InvalidRecord: another type, or a time that 64 bits cannot hold in milliseconds.
+        InvalidRecord: the column has another type, or a timestamp in milliseconds does not fit in 64 bits.
     """
     kinds = pa.types
     divisor = 1
@@ -43,23 +45,23 @@ def timestamps_of(column: pa.ChunkedArray, name: str, null_ms: int) -> Integers:
             "timestamp"
         )
     try:
-        if not divisor:  # seconds
+        if not divisor:  # The unit is seconds.
             column, divisor = column.cast(pa.timestamp("ms", column.type.tz)), 1
         moments: Integers = column.cast(pa.int64()).fill_null(null_ms * divisor).to_numpy()
-    except pa.ArrowInvalid as error:  # too large
+    except pa.ArrowInvalid as error:  # A value overflows int64.
         raise InvalidRecord(f"column {name!r} is not milliseconds: {error}") from error
     return moments if divisor == 1 else moments // divisor
 
 
 def headers_of(column: pa.ChunkedArray, name: str) -> pa.LargeBinaryArray | None:
-    """Encode the headers section of each record; None if no record has headers.
+    """Encode the headers section of each record, or return None if no record has headers.
 
     Args:
-        column: lists of pairs, or maps. Null: no headers.
-        name: of the column, for errors.
+        column: lists of pairs, or maps. A null means that the record has no headers.
+        name: the column's name, for error messages.
 
     Raises:
-        InvalidRecord: another type, or a header without a key.
+        InvalidRecord: the column has another type, or a header has no key.
     """
     _check_type(column.type, name)
     if pa.types.is_null(column.type):
@@ -109,5 +111,5 @@ def _check_type(kind: Any, name: str) -> None:
 
 
 def is_text(kind: Any) -> bool:
-    """Whether columns of this type contain text."""
+    """Return whether ``kind`` is an Arrow string type."""
     return bool(pa.types.is_string(kind) or pa.types.is_large_string(kind))

@@ -1,6 +1,7 @@
-"""Kafka's murmur2 for many keys at once: a few numpy operations hash one word of all keys of equal length.
+"""A vectorised version of Kafka's murmur2 hash. Each group of numpy operations hashes one word of all keys
+that have the same length.
 
-``partitioner`` has the hash itself.
+The scalar version is in ``partitioner``.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from raftlog.record.partitioner import MURMUR2_M, MURMUR2_SEED, murmur2
 Hashes: TypeAlias = npt.NDArray[np.uint32]
 
 _MANY: Final = 32
-"""From this many keys of equal length on, numpy is faster than a loop."""
+"""The number of equal-length keys from which numpy is faster than a Python loop."""
 
 
 def murmur2_of(data: Bytes, begins: Integers, lengths: Integers) -> Hashes:
-    """Hash the keys at these places of ``data``."""
+    """Return the murmur2 hash of each key, given the keys' start positions and lengths in ``data``."""
     hashes = np.empty(len(lengths), np.uint32)
     for length in np.unique(lengths).tolist():
         rows = np.flatnonzero(lengths == length)

@@ -1,8 +1,8 @@
 """Encodes many records at once from Arrow columns and numpy arrays, without a Python object per record.
 
-Keys and values become columns of ``large_binary``, without a copy if they are contiguous. If all keys and all
-values have the same length, numpy writes a batch as a few rectangles of bytes. Otherwise Arrow joins the
-records field by field. ``rows`` describes the format of a record.
+Keys and values are converted to ``large_binary`` columns, without a copy if they are contiguous. If all keys
+have the same length and all values do too, numpy writes a batch as a few two-dimensional byte arrays.
+Otherwise Arrow concatenates the records field by field. ``rows`` describes the format of a record.
 
 Importing this module imports numpy and pyarrow (the extra ``raftlog[data]``).
 """
@@ -25,23 +25,27 @@ from raftlog.record.rows import Rows
 
 COLUMN: Final = pa.large_binary()
 VIEWS: Final = ("binary_view", "string_view")
-"""Types for which some versions of pyarrow have no test; polars and DuckDB use them."""
+"""The names of Arrow's view types, which polars and DuckDB use. They are matched by name because some pyarrow
+versions have no predicate for them.
+"""
 NO_HEADERS: Final = b"\0"
-"""The headers section of a record without headers: their number."""
+"""The headers section of a record without headers, which is just a count of zero."""
 
 
 class ArrowRows:
-    """Records from columns.
+    """An implementation of ``Rows`` that is backed by columns.
 
     Args:
-        values: an Arrow array or chunked array of binary or text of any width (null: no value); a numpy
-            array, of which ``values[i].tobytes()`` is the value of record i; or a list.
-        keys: the same; None if no record has a key.
-        timestamps: milliseconds, one for all records or one for each (see ``arrow_headers.timestamps_of``).
-        headers: encoded headers (see ``arrow_headers.headers_of``); None if no record has any.
+        values: the values. Pass an Arrow array or chunked array of any binary or string type (null means no
+            value), a numpy array in which ``values[i].tobytes()`` is the value of record i, or a list.
+        keys: the keys, in any of the same forms, or None if no record has a key.
+        timestamps: one timestamp in milliseconds for all records, or one per record (see
+            ``arrow_headers.timestamps_of``).
+        headers: the encoded headers (see ``arrow_headers.headers_of``), or None if no record has any.
 
     Raises:
-        InvalidRecord: another type, different numbers of keys and values, or an invalid timestamp.
+        InvalidRecord: a column has an unsupported type, the numbers of keys and values differ, or a timestamp
+            is invalid.
     """
 
     __slots__ = ("_headers", "_keys", "_shortest", "_timestamps", "_values")
@@ -65,20 +69,20 @@ class ArrowRows:
 
     @property
     def longest(self) -> int:
-        """See :attr:`Rows.longest`."""
+        """The size in bytes of the longest key, value or headers section."""
         columns = self._values, self._keys, self._headers
         return max(0 if each is None else each.longest for each in columns)
 
     @property
     def lacks_keys(self) -> bool:
-        """See :attr:`Rows.lacks_keys`."""
+        """Whether any record has no key."""
         return len(self) > 0 if self._keys is None else self._keys.array.null_count > 0
 
     def __len__(self) -> int:
         return len(self._values.array)
 
     def by_partition(self, partitioner: DefaultPartitioner, count: int) -> Sequence[tuple[int, Rows]] | None:
-        """See :meth:`Rows.by_partition`."""
+        """Group the records by the partition of their key. See :meth:`Rows.by_partition`."""
         if self._keys is None:
             return None
         chosen = (self._keys.murmur2() & np.uint32(0x7FFFFFFF)) % np.uint32(count)
@@ -101,7 +105,7 @@ class ArrowRows:
         )
 
     def pack(self, start: int, bytes_max: int, compression: Compression) -> tuple[UnsealedBatch, int]:
-        """See :meth:`Rows.pack`."""
+        """Encode one batch of records, starting at index ``start``. See :meth:`Rows.pack`."""
         room = bytes_max - BATCH_HEADER_BYTES
         most = min(len(self) - start, room // self._shortest + 1, DELTA_WIDTHS[-1][1])
         deltas = self._timestamp_deltas(start, most)
@@ -123,15 +127,18 @@ class ArrowRows:
         return compressed(compression, (records,), count, first, last), start + count
 
     def _timestamp_deltas(self, start: int, count: int) -> Integers | None:
-        """Differences to the first of these records' timestamps, for a batch that begins there; None if all
-        have one timestamp."""
+        """Return the timestamp deltas of ``count`` records for a batch that begins at ``start``, or None if
+        all records share one timestamp.
+        """
         if isinstance(self._timestamps, int):
             return None
         deltas: Integers = self._timestamps[start : start + count] - self._timestamps[start]
         return deltas
 
     def _bodies(self, start: int, count: int, timestamps: Integers | None) -> Integers:
-        """The encoded lengths of these records, in a batch that begins with them."""
+        """Return the encoded size, without the length prefix, of ``count`` records in a batch that begins at
+        ``start``.
+        """
         rows = slice(start, start + count)
         deltas = np.arange(count)
         bodies = _encoded_bytes(self._values.lengths[rows]) + BODY_BYTES
@@ -145,8 +152,11 @@ class ArrowRows:
         return bodies
 
     def _encode_uniform(self, start: int, count: int, size: int) -> Buffer:
-        """Encode records with keys and values of uniform length: one rectangle for each width of the offset
-        deltas."""
+        """Encode records whose keys and values have fixed lengths.
+
+        Records whose offset deltas have the same varint width also have the same size, so each such group is
+        written as one 2-D array.
+        """
         keys, values = self._keys, self._values
         assert values.uniform is not None, "records of one shape"
         before_key = varint(NULL if keys is None else keys.uniform or 0)
@@ -187,7 +197,7 @@ class ArrowRows:
         return records.data
 
     def _encode_varied(self, start: int, count: int, bodies: Integers, timestamps: Integers | None) -> Buffer:
-        """Encode records of any lengths."""
+        """Encode records whose keys and values may have any length."""
         import pyarrow.compute as pc
 
         pieces = [varints(bodies), pa.scalar(b"\0" if timestamps is not None else b"\0\0", COLUMN)]
@@ -209,7 +219,7 @@ class ArrowRows:
 
 
 class _Column:
-    """All keys, or all values."""
+    """The keys, values or headers of all records, with their lengths."""
 
     __slots__ = ("array", "lengths", "longest", "uniform")
 
@@ -218,12 +228,14 @@ class _Column:
         self.lengths = lengths_of(array)
         self.longest = int(self.lengths.max()) if len(array) else 0
         self.uniform: int | None = None
-        """The length of all items, if it is the same and none is null."""
+        """The common length of all items, or None if the lengths differ or an item is null."""
         if not array.null_count and len(array) and (self.lengths == self.longest).all():
             self.uniform = self.longest
 
     def rectangle(self, start: int, count: int) -> Bytes:
-        """These items as rows, if all have the same length."""
+        """Return ``count`` items as a 2-D byte array with one row per item. All items must have the same
+        length.
+        """
         assert self.uniform is not None, "a rectangle has one width"
         if not self.uniform:
             return np.empty((count, 0), np.uint8)
@@ -232,7 +244,7 @@ class _Column:
         return data[at : at + count * self.uniform].reshape(count, self.uniform)
 
     def murmur2(self) -> Hashes:
-        """Hash the items. The hash of null has no meaning."""
+        """Return the murmur2 hash of each item. The result for a null item is meaningless."""
         data = self.array.buffers()[2]
         if data is None:
             return np.full(len(self.array), murmur2(b""), np.uint32)
@@ -241,7 +253,9 @@ class _Column:
         )
 
     def pieces(self, start: int, count: int) -> tuple[pa.Array, pa.Array]:
-        """(lengths as varints, items), with null as empty."""
+        """Return the varint-encoded lengths and the contents of ``count`` items. A null item has empty
+        contents.
+        """
         import pyarrow.compute as pc
 
         array = self.array.slice(start, count)
@@ -250,10 +264,10 @@ class _Column:
 
 
 def as_column(given: Any, what: str) -> pa.LargeBinaryArray:
-    """Convert to a column of bytes, without a copy if it is contiguous.
+    """Convert keys or values to an Arrow binary column, without a copy if the data is contiguous.
 
     Raises:
-        InvalidRecord: another type, or not a column.
+        InvalidRecord: ``given`` is not a column, or has an unsupported type.
     """
     if isinstance(given, np.ndarray):
         return _of_rows(given, what)
@@ -281,7 +295,7 @@ def as_column(given: Any, what: str) -> pa.LargeBinaryArray:
 
 
 def is_bytes_or_text(kind: Any) -> bool:
-    """Whether columns of this type can be converted to bytes."""
+    """Return whether ``kind`` is an Arrow binary or string type, which can be converted to bytes."""
     kinds = pa.types
     return bool(
         kinds.is_binary(kind)
@@ -307,7 +321,7 @@ def _of_rows(given: Any, what: str) -> pa.LargeBinaryArray:
 
 
 def _offsets(array: pa.LargeBinaryArray) -> Integers:
-    """Where each item of an array begins in its data, and where the last one ends."""
+    """Return the start of each item in the array's data buffer, followed by the end of the last item."""
     bounds = array.buffers()[1]
     if not len(array) or bounds is None:
         return np.zeros(1, np.int64)
@@ -315,7 +329,7 @@ def _offsets(array: pa.LargeBinaryArray) -> Integers:
 
 
 def lengths_of(array: pa.LargeBinaryArray) -> Integers:
-    """Lengths of the items; NULL for those that are null."""
+    """Return the length of each item, or NULL (-1) for null items."""
     lengths: Integers = np.diff(_offsets(array))
     if array.null_count:
         lengths = np.where(array.is_null().to_numpy(zero_copy_only=False), NULL, lengths)
@@ -323,18 +337,20 @@ def lengths_of(array: pa.LargeBinaryArray) -> Integers:
 
 
 def _encoded_bytes(lengths: Integers) -> Integers:
-    """Encoded size of fields with these lengths, each with its length before it."""
+    """Return the encoded size of fields with the given lengths, including each field's varint length
+    prefix.
+    """
     lengths = np.maximum(lengths, 0)
     return lengths + widths_of(zigzag(lengths))
 
 
 def zigzag(numbers: Integers) -> Unsigned:
-    """Zigzag encoding: small numbers of either sign become small unsigned ones."""
+    """Zigzag-encode the numbers, so that small numbers of either sign become small unsigned numbers."""
     return ((numbers << 1) ^ (numbers >> 63)).view(np.uint64)
 
 
 def widths_of(zigzags: Unsigned) -> Integers:
-    """The size of each number as a varint."""
+    """Return the number of bytes that each zigzag-encoded number takes as a varint."""
     widths = np.ones(len(zigzags), np.int64)
     bits = 7
     greatest = int(zigzags.max(initial=0))
@@ -345,7 +361,7 @@ def widths_of(zigzags: Unsigned) -> Integers:
 
 
 def varints(numbers: Integers) -> pa.LargeBinaryArray:
-    """Each number as a zigzag varint."""
+    """Encode each number as a zigzag varint."""
     zigzags = zigzag(numbers)
     widths = widths_of(zigzags)
     bounds = np.zeros(len(widths) + 1, np.int64)

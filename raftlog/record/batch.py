@@ -1,15 +1,15 @@
-"""The header of Kafka's RecordBatch v2: parsing, checking and stamping it, without reading the records.
+"""Parses, validates and stamps the header of Kafka's RecordBatch v2, without reading the records.
 
-Layout (big endian, 61 bytes of header, then the records, compressed as a whole or not)::
+Layout (big endian, 61 bytes of header, then the records, which may be compressed as a whole)::
 
     0             8              12             16      17    21           23                  27
     | base_offset | batch_length | leader_epoch | magic | crc | attributes | last_offset_delta |
     27                35              43            51               53              57             61
     | first_timestamp | max_timestamp | producer_id | producer_epoch | base_sequence | record_count | records
 
-``batch_length`` counts the bytes after it, so the batch is 12 bytes longer. ``crc`` is CRC-32C over
-everything from ``attributes`` on, so the leader can write base offset and leader epoch into a batch without
-changing it.
+``batch_length`` counts the bytes after that field, so the whole batch is 12 bytes longer. ``crc`` is the
+CRC-32C of everything from ``attributes`` on. The leader can therefore *stamp* a batch, which means writing
+its base offset and leader epoch, without recomputing the CRC.
 
 Attributes: bits 0-2 compression, 3 timestamp type, 4 transactional, 5 control, 6 delete horizon. Source:
 Kafka's documentation, "Record Batch"; KIP-98.
@@ -38,7 +38,7 @@ MAGIC: Final = 2
 NO_PRODUCER: Final = -1
 NO_SEQUENCE: Final = -1
 SEQUENCE_MODULUS: Final = 2**31
-"""Sequence numbers are non-negative int32: after 2^31 - 1 comes 0."""
+"""Sequence numbers are non-negative int32 values, which wrap from 2^31 - 1 to 0."""
 BATCH_BYTES_LIMIT: Final = 32 * 1024 * 1024
 """The largest batch that any topic may allow."""
 
@@ -58,7 +58,7 @@ CONTROL: Final = 0x20
 
 
 class Compression(IntEnum):
-    """Kafka's compression types. All are read; producers of raftlog write NONE, LZ4 and ZSTD."""
+    """Kafka's compression types. raftlog reads all of them, and its producers write NONE, LZ4 and ZSTD."""
 
     NONE = 0
     GZIP = 1
@@ -68,7 +68,9 @@ class Compression(IntEnum):
 
 
 def compression_named(name: str | None) -> Compression:
-    """Parse a name: "none" (or None), "lz4" or "zstd". ConfigError: any other name."""
+    """Return the compression type named "none" (or None), "lz4" or "zstd". Raise ConfigError for any other
+    name.
+    """
     kind = _WRITTEN.get("none" if name is None else name)
     if kind is None:
         raise ConfigError(f"compression {name!r} is not one of {', '.join(_WRITTEN)}")
@@ -77,12 +79,13 @@ def compression_named(name: str | None) -> Compression:
 
 _WRITTEN: Final = {kind.name.lower(): kind for kind in (Compression.NONE, Compression.LZ4, Compression.ZSTD)}
 _ATTRIBUTES_ACCEPTED: Final = COMPRESSION_MASK | TRANSACTIONAL
-"""The attributes that a producer may set. Not the control bit, because only brokers write markers, and not
-log-append timestamps, because records keep the producer's timestamps."""
+"""The attribute bits that a producer may set. They exclude the control bit, because only brokers write
+transaction markers, and the LogAppendTime bit, because producers send their own timestamps.
+"""
 
 
 class BatchHeader(msgspec.Struct, frozen=True, gc=False):
-    """A parsed header, with its fields in wire order. Parsing checks nothing."""
+    """A parsed batch header, with its fields in wire order. Parsing does not validate the fields."""
 
     base_offset: int
     batch_length: int
@@ -113,7 +116,7 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def size(self) -> int:
-        """Bytes of the whole batch."""
+        """The size of the whole batch in bytes."""
         return self.batch_length + LENGTH_END
 
     @property
@@ -127,12 +130,16 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def has_gaps(self) -> bool:
-        """Whether compaction has removed some of its records, or all. The others keep their offsets."""
+        """Whether compaction has removed some or all of the batch's records. The remaining records keep their
+        offsets.
+        """
         return self.record_count <= self.last_offset_delta
 
     @property
     def compression(self) -> int:
-        """The compression's number: a :class:`Compression` once the batch was checked."""
+        """The number of the compression type. It is a valid :class:`Compression` only once the batch has been
+        validated.
+        """
         return self.attributes & COMPRESSION_MASK
 
     @property
@@ -150,7 +157,9 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def last_sequence(self) -> int:
-        """Sequence number of the last record; -1 without a producer id. Wraps after 2^31 - 1."""
+        """The sequence number of the last record, which wraps after 2^31 - 1, or -1 if the batch has no
+        producer id.
+        """
         if self.base_sequence < 0:
             return NO_SEQUENCE
         return (self.base_sequence + self.last_offset_delta) % SEQUENCE_MODULUS
@@ -164,18 +173,19 @@ def check_crc(batch: Buffer, header: BatchHeader) -> None:
 
 
 def check_batch(buffer: Buffer, bytes_max: int = BATCH_BYTES_LIMIT) -> BatchHeader:
-    """Check a producer's batch, as far as possible without decompressing it.
+    """Validate a producer's batch as far as possible without decompressing it.
 
     Args:
         buffer: exactly one batch.
-        bytes_max: the largest allowed size in bytes, header included (``max_message_bytes`` of the topic).
+        bytes_max: the largest allowed size in bytes, including the header (the topic's
+            ``max_message_bytes``).
 
     Returns:
-        Its header.
+        The batch's parsed header.
 
     Raises:
-        RecordTooLarge: above ``bytes_max``; this is checked first.
-        CorruptBatch: anything else is wrong.
+        RecordTooLarge: the batch is larger than ``bytes_max``. This is checked first.
+        CorruptBatch: anything else is wrong with the batch.
     """
     size = len(buffer)
     if size > bytes_max:
@@ -217,8 +227,12 @@ def _check_attributes(attributes: int) -> None:
 
 
 def _check_producer(header: BatchHeader) -> None:
-    """With a producer id, epoch and sequence must be set. Without one they mean nothing: some clients write 0
-    there, others -1. Transactions need a producer id."""
+    """Raise CorruptBatch if the producer id, epoch and sequence number are inconsistent.
+
+    A batch with a producer id must have an epoch and a sequence number. Without a producer id these fields
+    are ignored, because some clients write 0 there and others -1. A transactional batch must have a producer
+    id.
+    """
     if header.producer_id == NO_PRODUCER:
         if header.attributes & TRANSACTIONAL:
             raise CorruptBatch("record batch is transactional but has no producer id")
@@ -230,15 +244,15 @@ def _check_producer(header: BatchHeader) -> None:
 
 
 class UnsealedBatch(msgspec.Struct, frozen=True, gc=False):
-    """An encoded batch without producer id and sequence number.
+    """An encoded batch that does not have a producer id and sequence number yet.
 
-    :meth:`seal` makes the header with them, and leaves the records where they are. So a batch that was never
-    sent can be sealed again with another producer id. One that may have reached a broker must keep its id and
-    sequence number.
+    :meth:`seal` builds the header with these fields, without copying the records. A batch that was never sent
+    can therefore be sealed again with another producer id. A batch that may have reached a broker must keep
+    its id and sequence number.
     """
 
     records: tuple[Buffer, ...]
-    """The records section in pieces, compressed or not."""
+    """The records section, which may be compressed, as one or more buffers."""
     compression: Compression
     count: int
     first_timestamp: int
@@ -246,10 +260,10 @@ class UnsealedBatch(msgspec.Struct, frozen=True, gc=False):
 
     @classmethod
     def parse(cls, batch: Buffer) -> UnsealedBatch:
-        """Split a complete batch, without checking it.
+        """Create an UnsealedBatch from a complete batch, without validating it.
 
         Raises:
-            CorruptBatch: fewer than 61 bytes, or an unknown compression.
+            CorruptBatch: the batch has fewer than 61 bytes, or an unknown compression type.
         """
         header = BatchHeader.parse(batch)
         if header.compression > Compression.ZSTD:
@@ -260,7 +274,7 @@ class UnsealedBatch(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def size(self) -> int:
-        """Bytes of the whole batch."""
+        """The size of the whole batch in bytes."""
         return BATCH_HEADER_BYTES + sum(map(len, self.records))
 
     def seal(
@@ -270,7 +284,9 @@ class UnsealedBatch(msgspec.Struct, frozen=True, gc=False):
         base_sequence: int = NO_SEQUENCE,
         transactional: bool = False,
     ) -> tuple[Buffer, ...]:
-        """The batch in pieces, (header, *records), with base offset 0 and without a leader epoch."""
+        """Return the finished batch as the buffers (header, *records), with base offset 0 and no leader
+        epoch.
+        """
         after = _AFTER_CRC.pack(
             self.compression | TRANSACTIONAL if transactional else self.compression,
             self.count - 1,
@@ -289,9 +305,10 @@ class UnsealedBatch(msgspec.Struct, frozen=True, gc=False):
 
 
 def stamp(batch: Buffer, base_offset: int, leader_epoch: int) -> tuple[bytes, memoryview]:
-    """The batch with base offset and leader epoch (the Raft term) set, in two pieces. The crc remains valid.
+    """Return the batch as two buffers, with its base offset and leader epoch (the Raft term) set. The CRC
+    stays valid.
 
-    ``batch`` itself is not changed, because a received frame's buffer belongs to its receiver.
+    ``batch`` itself is not modified, because the buffer of a received frame belongs to its receiver.
     """
     view = memoryview(batch)
     (batch_length,) = _LENGTH.unpack_from(view, 8)
@@ -299,13 +316,18 @@ def stamp(batch: Buffer, base_offset: int, leader_epoch: int) -> tuple[bytes, me
 
 
 def stamped(batch: Buffer, base_offset: int, leader_epoch: int) -> bytes:
-    """The same in one piece, for small batches."""
+    """Return a copy of the batch with its base offset and leader epoch set. Use this instead of :func:`stamp`
+    for small batches.
+    """
     return b"".join(stamp(batch, base_offset, leader_epoch))
 
 
 def with_max_timestamp(batch: Buffer, timestamp_ms: int, attributes: int = 0) -> bytes:
-    """Copy the batch with another greatest timestamp, these attributes besides its own, and a crc that
-    matches. With the attribute TIMESTAMP_TYPE, that is the timestamp of all its records."""
+    """Return a copy of the batch with a new ``max_timestamp``, additional attribute bits, and a recomputed
+    CRC.
+
+    If the TIMESTAMP_TYPE bit is set, the new timestamp applies to all records in the batch.
+    """
     view = memoryview(batch)
     head, records = bytearray(view[:BATCH_HEADER_BYTES]), view[BATCH_HEADER_BYTES:]
     head[ATTRIBUTES_AT + 1] |= attributes

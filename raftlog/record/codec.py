@@ -2,7 +2,7 @@
 
 Importing this module imports aiokafka (0.2 s), so only clients import it, never brokers.
 
-Whatever runs for each record has to be compiled. Million records per second on one core:
+Code that runs once per record has to be compiled. Throughput on one core, in million records per second:
 
 ======================== ================ ================ ================ ================
 codec                    encoded, 100 B   decoded, 100 B   encoded, 1 KB    decoded, 1 KB
@@ -11,11 +11,12 @@ aiokafka, compiled       3.9              8.5              1.1              5.3
 aiokafka, in Python      0.30             0.28             0.20             0.22
 ======================== ================ ================ ================ ================
 
-A compiled codec of our own would need a wheel for each platform and Python, or a compiler on every node of a
-Ray cluster. aiokafka has such wheels. The names of its codec are not in its documentation, so pyproject.toml
-allows only releases that were tried. One that lacks them is refused here, and so is the codec in Python.
+A compiled codec of our own would need a wheel for each platform and Python version, or a compiler on every
+node of a Ray cluster. aiokafka already has such wheels. Its codec classes are undocumented, so pyproject.toml
+allows only releases that have been tested. Importing this module fails if the classes are missing, or if only
+the pure Python codec is available.
 
-Compression, producer fields and CRC-32C are done here; ``compression`` says why.
+Compression, the producer fields and CRC-32C are handled by raftlog itself; ``compression`` explains why.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from raftlog.record.uniform import is_uniform
 
 
 def _what_is_missing() -> str:
-    """Say what is missing and how to install it."""
+    """Return an error message that says why the compiled codec is unavailable and how to install it."""
     try:
         version = metadata.version("aiokafka")
     except metadata.PackageNotFoundError:
@@ -67,7 +68,8 @@ try:
     from aiokafka.record.default_records import DefaultRecordBatch, DefaultRecordBatchBuilder
 except ImportError as error:
     raise ImportError(_what_is_missing()) from error
-if isinstance(DefaultRecordBatchBuilder.append, FunctionType):  # those of compiled classes are no functions
+# Only the pure Python codec has plain functions as methods.
+if isinstance(DefaultRecordBatchBuilder.append, FunctionType):
     raise ImportError(_what_is_missing())
 
 _ATTRIBUTES_LOW_BYTE: Final = ATTRIBUTES_AT + 1
@@ -76,22 +78,28 @@ _BUILDER_BYTES_MAX: Final = 2**31 - 1
 TIMESTAMP_MS_MIN: Final = -(2**63)
 TIMESTAMP_MS_MAX: Final = 2**63 - 1
 NO_TIMESTAMP: Final = -1
-"""What a record has instead of a timestamp if its producer gave none."""
+"""The timestamp of a record whose producer did not set one."""
 COMPRESSED_BYTES_MIN: Final = 256
-"""Fewer bytes of records are not compressed: lz4 takes 8 µs to begin, and 17 µs at the other end."""
+"""A records section smaller than this is not compressed, because lz4 has a fixed cost of 8 µs to compress and
+17 µs to decompress.
+"""
 LARGE_BYTES: Final = 64 * 1024
 """A value of at least this size is not copied if it is the only one in its batch."""
 _WRONG: Final = (CorruptRecordException, ValueError, OverflowError, MemoryError)
-"""What the codec raises for records that are wrong. The last two: a length so near 2^63 that its
-check wraps."""
+"""The exceptions that the codec raises for malformed records. OverflowError and MemoryError come from a
+length so close to 2^63 that the codec's bounds check wraps around.
+"""
 _NEAR_2_63: Final = 4 * b"\xff" + b"\x01"
-"""How such a length ends."""
+"""The final bytes of a varint that encodes a length close to 2^63."""
 _NO_HEADERS: Final[list[tuple[str, bytes | None]]] = []
 
 
 def check_timestamp(timestamp_ms: int) -> None:
-    """Raise InvalidRecord unless it is an int of 64 bits. Any is valid, because programs copy records that
-    other clients have written, with microseconds for example."""
+    """Raise InvalidRecord unless the timestamp is a 64-bit integer.
+
+    Any such value is valid, because programs copy records that other clients have written, for example with
+    timestamps in microseconds.
+    """
     if type(timestamp_ms) is not int or not TIMESTAMP_MS_MIN <= timestamp_ms <= TIMESTAMP_MS_MAX:
         message = f"timestamp {timestamp_ms!r} ms is not an int of 64 bits"
         if isinstance(timestamp_ms, float) and 1e9 <= timestamp_ms < 1e10:
@@ -103,14 +111,14 @@ class BatchBuilder:
     """Collects records for one batch. Not thread-safe.
 
     Args:
-        bytes_max: limit for the uncompressed batch, header included. A first record is accepted whatever its
-            size, as by Kafka's producer.
+        bytes_max: the size limit of the uncompressed batch, including the header. As in Kafka's producer, the
+            first record is accepted regardless of its size.
     """
 
     __slots__ = ("_append", "_builder", "_bytes_max", "_has_no_times", "_large", "count", "direct")
 
     count: int
-    """Number of records so far, which is the relative offset of the next one."""
+    """The number of records so far, which is also the relative offset of the next record."""
 
     def __init__(self, bytes_max: int) -> None:
         self._builder = DefaultRecordBatchBuilder(
@@ -125,15 +133,19 @@ class BatchBuilder:
         self._append = self._builder.append
         self._bytes_max = bytes_max
         self._large: tuple[int, bytes | None, bytes] | None = None
-        """(timestamp, key, value) of the only record, if it is large. It is not in the builder then."""
+        """The (timestamp, key, value) of the batch's only record, if it is large. Such a record is kept out
+        of the codec to avoid copying it.
+        """
         self._has_no_times = False
-        """The first record has NO_TIMESTAMP, by which the codec knows that it has no record yet. So the batch
-        takes only others like it."""
+        """True if the first record has NO_TIMESTAMP. The codec uses that value to mean "no record yet", so
+        such a batch accepts only further records without a timestamp.
+        """
         self.count = 0
         self.direct: Callable[..., object] | None = None
-        """The codec's own ``append(offset, timestamp_ms, key, value, headers)``, for callers that have
-        checked the arguments and update ``count``. None while there is no record in the codec, if the records
-        have no timestamps, and once the batch is finished."""
+        """A fast path: the codec's own ``append(offset, timestamp_ms, key, value, headers)``. Callers must
+        validate the arguments and update ``count`` themselves. The value is None while the codec has no
+        records, if the records have no timestamps, and once the batch is finished.
+        """
 
     def append(
         self,
@@ -145,18 +157,18 @@ class BatchBuilder:
         """Append one record.
 
         Returns:
-            Its offset within the batch, or None if the batch is full and nothing was appended.
+            The record's offset within the batch, or None if the batch is full and nothing was appended.
 
         Raises:
-            InvalidRecord: key or value are not bytes-like, headers not pairs of (str, bytes or None), or the
-                timestamp is not an int of 64 bits.
+            InvalidRecord: the key or value is not bytes-like, the headers are not pairs of (str, bytes or
+                None), or the timestamp is not a 64-bit integer.
         """
         check_timestamp(timestamp_ms)
         if not self._may_share(timestamp_ms):
             return None
         if (
             not self.count
-            and type(value) is bytes  # bytes cannot change before the batch is sent
+            and type(value) is bytes  # bytes is immutable, so it is safe to keep without a copy
             and len(value) >= LARGE_BYTES
             and (key is None or type(key) is bytes)
             and not headers
@@ -178,7 +190,7 @@ class BatchBuilder:
         return offset
 
     def _may_share(self, timestamp_ms: int) -> bool:
-        """Whether a record of this time may be in one batch with those that are there."""
+        """Return whether a record with this timestamp may join the records that are already in the batch."""
         if not self.count:
             self._has_no_times = timestamp_ms == NO_TIMESTAMP
             return True
@@ -191,19 +203,19 @@ class BatchBuilder:
         timestamp_ms: int,
         start: int = 0,
     ) -> int:
-        """Append records from lists, as many as fit. This is the fast way for many records.
+        """Append as many records from the lists as fit. This is faster than calling :meth:`append` for each.
 
         Args:
             values: one value per record.
-            keys: one key per record, or None if no record has one.
-            timestamp_ms: the timestamp of all of them.
-            start: index of the first record to append.
+            keys: one key per record, or None if no record has a key.
+            timestamp_ms: the timestamp of all the records.
+            start: the index of the first record to append.
 
         Returns:
-            Index after the last appended record: ``len(values)`` if all fitted.
+            The index after the last appended record, which is ``len(values)`` if all of them fit.
 
         Raises:
-            InvalidRecord: a key or value is not bytes-like; the records before it were appended.
+            InvalidRecord: a key or value is not bytes-like. The records before it were appended.
         """
         append, headers = self._append, _NO_HEADERS
         # The codec's offset is relative to the batch, the loop's index to the lists.
@@ -228,7 +240,9 @@ class BatchBuilder:
         return index
 
     def _copy_large_record(self, key: Buffer | None, value: Buffer | None) -> bool:
-        """Copy the large record into the codec, unless another one would not fit with it."""
+        """Move the held-back large record into the codec, so that another record can follow it. Return False
+        if the two would not fit together.
+        """
         assert self._large is not None, "there is one"
         if self.size + len(key or b"") + len(value or b"") > self._bytes_max:
             return False
@@ -238,7 +252,7 @@ class BatchBuilder:
 
     @property
     def size(self) -> int:
-        """Bytes of the batch so far, uncompressed, header included."""
+        """The uncompressed size of the batch so far, in bytes, including the header."""
         if self._large is not None:
             _, key, value = self._large
             return BATCH_HEADER_BYTES + record_bytes(NULL if key is None else len(key), len(value), 1)[1]
@@ -246,10 +260,10 @@ class BatchBuilder:
         return size
 
     def finish(self, compression: Compression = Compression.NONE) -> UnsealedBatch:
-        """Encode the batch, which can then be sealed. It uses the builder's buffer, so nothing can be
+        """Return the encoded batch, ready to be sealed. It shares the builder's buffer, so nothing can be
         appended while it exists.
 
-        Records stay uncompressed if they are few bytes, or compression does not make them smaller.
+        The records stay uncompressed if they are small, or if compression does not make them smaller.
         """
         if not self.count:
             raise ValueError("a batch needs at least one record")
@@ -260,18 +274,20 @@ class BatchBuilder:
         plain = memoryview(self._builder.build())
         built = BatchHeader.parse(plain)
         records = (plain[BATCH_HEADER_BYTES:],)
-        # Use the number of records in the codec. ``count`` is updated one step later, so it is behind if an
-        # exception came in between.
+        # Use the codec's record count. ``count`` is updated one step later, so it is behind if an exception
+        # was raised in between.
         count = built.record_count
         return compressed(compression, records, count, built.first_timestamp, built.max_timestamp)
 
     def build(self, compression: Compression = Compression.NONE) -> bytes:
-        """The batch so far, without a producer id. May be called again."""
+        """Return the batch so far as bytes, without a producer id. This may be called repeatedly."""
         return b"".join(self.finish(compression).seal())
 
 
 def _pieces(key: bytes | None, value: bytes) -> tuple[Buffer, ...]:
-    """Encode the only record of a batch around its value, which is not copied."""
+    """Encode a batch's only record as the buffers (prefix, value, suffix), so that the value is not
+    copied.
+    """
     key_bytes = NULL if key is None else len(key)
     head = varint(record_bytes(key_bytes, len(value), 1)[0]) + b"\0\0\0" + varint(key_bytes)
     return head + (key or b"") + varint(len(value)), value, b"\0"
@@ -284,7 +300,7 @@ def compressed(
     first_timestamp: int,
     max_timestamp: int,
 ) -> UnsealedBatch:
-    """Make a batch of encoded records, compressed if that makes them smaller by enough."""
+    """Build an UnsealedBatch from encoded records, compressing them if that makes them smaller."""
     if compression is not Compression.NONE and sum(map(len, records)) >= COMPRESSED_BYTES_MIN:
         plain = records[0] if len(records) == 1 else b"".join(records)
         smaller = compress(compression, plain)
@@ -304,7 +320,7 @@ def encode_batch(
     base_sequence: int = NO_SEQUENCE,
     transactional: bool = False,
 ) -> bytes:
-    """Encode one batch with all of ``values`` and ``keys``, with base offset 0, whatever its size."""
+    """Encode all of ``values`` and ``keys`` as one batch with base offset 0, without a size limit."""
     builder = BatchBuilder(_BUILDER_BYTES_MAX)
     builder.extend(values, keys, timestamp_ms)
     batch = builder.finish(compression)
@@ -319,17 +335,19 @@ def decode_batch(
     check: bool = True,
     uncompressed_bytes_max: int = UNCOMPRESSED_BYTES_MAX,
 ) -> list[Record]:
-    """Decode the records of one stamped batch. There are none if compaction has removed all.
+    """Decode the records of one batch whose base offset is set. The result is empty if compaction has removed
+    all of them.
 
     Args:
         buffer: exactly one batch.
-        topic: for the records' ``topic``.
-        partition: for the records' ``partition``.
-        check: verify the CRC. False if a frame's crc has just covered the same bytes.
-        uncompressed_bytes_max: refuse batches whose records are larger than this when decompressed.
+        topic: the topic to set on each record.
+        partition: the partition to set on each record.
+        check: whether to verify the CRC. Pass False if the log frame's CRC has just been verified over the
+            same bytes.
+        uncompressed_bytes_max: reject batches whose records are larger than this when decompressed.
 
     Raises:
-        CorruptBatch: anything is wrong with the batch; none of its records is returned.
+        CorruptBatch: anything is wrong with the batch. None of its records is returned.
     """
     header = BatchHeader.parse(buffer)
     if header.magic != MAGIC or header.size != len(buffer):
@@ -366,22 +384,24 @@ def decode_batch(
 
 
 def check_records_decode(batch: Buffer) -> int:
-    """Decode the records of a producer's batch as consumers will, and drop them. It takes no longer than to
-    count them (:func:`raftlog.record.record_count.check_records`), and finds more.
+    """Validate a producer's batch by decoding its records as consumers will, and discarding them.
+
+    This is as fast as counting the records (:func:`raftlog.record.record_count.check_records`), and
+    detects more errors.
 
     Args:
         batch: exactly one batch.
 
     Returns:
-        The greatest timestamp of its records.
+        The greatest timestamp of the batch's records.
 
     Raises:
-        CorruptBatch: they do not decode, or are not as many as the header says. Fields of the header are not
-            checked otherwise.
+        CorruptBatch: the records cannot be decoded, or their number differs from the header's count. Other
+            header fields are not checked.
     """
     header = BatchHeader.parse(batch)
     found, greatest, last = 0, header.max_timestamp, header.base_offset
-    is_empty = greatest < header.first_timestamp  # some clients leave the field empty
+    is_empty = greatest < header.first_timestamp  # Some clients leave max_timestamp unset.
     plain = uncompressed(batch, header)
     if type(plain) is bytes and not is_empty and is_uniform(plain, BATCH_HEADER_BYTES, header.record_count):
         return greatest
@@ -403,17 +423,17 @@ def check_records_decode(batch: Buffer) -> int:
 
 
 def decode_keys(batch: Buffer, header: BatchHeader) -> list[tuple[bytes | None, bool]]:
-    """Decode what compaction has to know of a batch's records.
+    """Decode the information that compaction needs about a batch's records.
 
     Args:
-        batch: exactly one batch. Records may be missing in it, as compaction leaves them.
-        header: its parsed header.
+        batch: exactly one batch. An earlier compaction may have removed some of its records.
+        header: the batch's parsed header.
 
     Returns:
         (key, whether the value is null) for each record.
 
     Raises:
-        CorruptBatch: they do not decode, or are not as many as the header says.
+        CorruptBatch: the records cannot be decoded, or their number differs from the header's count.
     """
     if not header.record_count:
         return []
@@ -429,7 +449,9 @@ def decode_keys(batch: Buffer, header: BatchHeader) -> list[tuple[bytes | None, 
 
 
 def _pass_on_lack_of_memory(error: Exception, plain: Buffer) -> None:
-    """Sound records must not count as damaged, and be skipped, because memory is short."""
+    """Re-raise a MemoryError that was not caused by a corrupt length, so that valid records are not skipped
+    as damaged when memory is low.
+    """
     if isinstance(error, MemoryError) and _NEAR_2_63 not in bytes(plain):
         raise error
 
@@ -437,7 +459,7 @@ def _pass_on_lack_of_memory(error: Exception, plain: Buffer) -> None:
 def uncompressed(
     batch: Buffer, header: BatchHeader, uncompressed_bytes_max: int = UNCOMPRESSED_BYTES_MAX
 ) -> Buffer:
-    """The batch with uncompressed records; its crc is wrong then."""
+    """Return the batch with its records decompressed. The CRC is not updated, so it no longer matches."""
     kind = header.attributes & COMPRESSION_MASK
     if kind == Compression.NONE:
         return batch

@@ -1,11 +1,11 @@
 """Decodes record batches to Arrow columns, without a Python object per record.
 
-If records have equal lengths, as they often do, they are at a fixed distance. Once the bytes with the lengths
-have been compared with those of the first record, the places of all fields are known. Otherwise the
-beginnings of the records are found from length to length. Then each field of all records is decoded at once,
-with a few numpy operations for the varints. Arrow takes keys and values out of the batch: it sees an array of
-these and the bytes between them, and selects every second item. Batches with headers or unknown attributes go
-through the compiled codec.
+Records often have equal lengths, and then lie at a fixed stride. In that case, comparing each record's length
+bytes with those of the first record is enough to locate all fields. Otherwise the start of each record is
+found by following the lengths. Each field is then decoded for all records at once, with a few numpy
+operations for the varints. To extract keys and values, the batch is presented to Arrow as an array that
+alternates between the wanted bytes and the bytes between them, and every second item is selected. Batches
+with headers or unknown attributes go through the compiled codec.
 
 Importing this module imports numpy and pyarrow (the extra ``raftlog[data]``).
 """
@@ -43,8 +43,9 @@ SCHEMA: Final = pa.schema(
         pa.field("headers", pa.list_(pa.struct([("key", pa.string()), ("value", pa.binary())]))),
     ]
 )
-"""The columns for records. Headers are lists of pairs, because a map could keep neither their order nor
-repeated names."""
+"""The Arrow schema of decoded records. Headers are lists of pairs, because a map would preserve neither their
+order nor repeated names.
+"""
 
 _TIMESTAMP: Final = SCHEMA.field("timestamp").type
 _ALIKE_MIN: Final = 16
@@ -60,7 +61,8 @@ def decode_columns(
     check: bool = True,
     uncompressed_bytes_max: int = UNCOMPRESSED_BYTES_MAX,
 ) -> pa.RecordBatch:
-    """Decode one stamped batch to the columns of :data:`SCHEMA`; see :func:`codec.decode_batch`.
+    """Decode one batch whose base offset is set into the columns of :data:`SCHEMA`. See
+    :func:`codec.decode_batch` for the arguments.
 
     Raises:
         CorruptBatch: anything is wrong with the batch.
@@ -111,7 +113,9 @@ def decode_columns(
 
 @lru_cache(maxsize=32)
 def _constants(topic: str, partition: int, count: int) -> tuple[pa.Array, pa.Array, pa.Array]:
-    """Columns that are the same for all records without headers."""
+    """Return the topic, partition and empty headers columns, which are constant for a batch without
+    headers.
+    """
     return (
         pa.repeat(pa.scalar(topic, pa.string()), count),
         pa.repeat(pa.scalar(partition, pa.int32()), count),
@@ -120,7 +124,7 @@ def _constants(topic: str, partition: int, count: int) -> tuple[pa.Array, pa.Arr
 
 
 def columns_of(records: Sequence[Record]) -> pa.RecordBatch:
-    """Convert records to columns, one by one."""
+    """Convert Record objects to columns. This is the slow path, which handles one record at a time."""
     ends = [0]
     names: list[str] = []
     values: list[bytes | None] = []
@@ -141,7 +145,7 @@ def columns_of(records: Sequence[Record]) -> pa.RecordBatch:
 
 
 def table_of(batches: Sequence[pa.RecordBatch]) -> pa.Table:
-    """Make one table of several batches, without copying."""
+    """Combine several Arrow record batches into one table, without copying."""
     return pa.Table.from_batches(batches, SCHEMA)
 
 
@@ -168,12 +172,16 @@ def _lists(ends: npt.NDArray[np.int32], names: list[str], values: list[bytes | N
 
 
 class _Fields(NamedTuple):
-    """The fields of some records, in order. Places are relative to the records section."""
+    """The decoded field positions of consecutive records, one array element per record. Positions are
+    relative to the records section.
+    """
 
     deltas: Integers
-    """Of timestamps."""
+    """The timestamp delta of each record."""
     offset_at: Integers
-    """Where the offset deltas are. They count from 0 unless the batch has gaps."""
+    """The position of each record's offset delta. The deltas are read only if the batch has gaps, because
+    otherwise they count up from 0.
+    """
     no_key: Booleans
     key_at: Integers
     key_end: Integers
@@ -183,7 +191,7 @@ class _Fields(NamedTuple):
 
 
 def _decode(records: Buffer, count: int) -> _Fields | None:
-    """Decode a whole records section; None if some records need the codec.
+    """Locate the fields of all records in a records section, or return None if the compiled codec is needed.
 
     Raises:
         CorruptBatch, IndexError: the section does not contain ``count`` records.
@@ -208,10 +216,10 @@ def _decode(records: Buffer, count: int) -> _Fields | None:
 
 
 def _uniform_records(view: memoryview, data: Bytes, at: int, count: int) -> tuple[_Fields, int] | None:
-    """Decode records from ``at`` on as long as all their fields are at the same places. Returns them and the
-    place after them, or None if there are only few or if they have headers.
+    """Locate the fields of the run of identically laid out records that starts at ``at``.
 
-    Each record begins where the one before ends, because all have the first one's length.
+    Returns the fields and the position after the run, or None if the run is short or the records have
+    headers. The records lie at a fixed stride, because they all have the first record's length.
     """
     length, body = read_varint(view, at)
     _, offset_at = read_varint(view, body + 1)
@@ -233,7 +241,8 @@ def _uniform_records(view: memoryview, data: Bytes, at: int, count: int) -> tupl
     same = np.ones(count, np.bool_)
     for place in (*range(at, body + 1), *range(key_length_at, key_at), *range(key_end, value_at), value_end):
         same &= rows[:, place - at] == view[place]
-    for place in range(body + 1, key_length_at):  # timestamp and offset deltas: any value of the same length
+    # The timestamp and offset deltas may have any value of the same varint width.
+    for place in range(body + 1, key_length_at):
         same &= (rows[:, place - at] ^ np.uint8(view[place])) < 0x80
     if not same.all():
         count = int(same.argmin())
@@ -254,7 +263,9 @@ def _uniform_records(view: memoryview, data: Bytes, at: int, count: int) -> tupl
 
 
 def _varied_records(view: memoryview, data: Bytes, at: int, count: int) -> _Fields | None:
-    """Decode the last ``count`` records of a section; None if some need the codec."""
+    """Locate the fields of the last ``count`` records of a section, or return None if the compiled codec is
+    needed.
+    """
     starts = np.array(_record_starts(view, at, count), np.int64)
     lengths, places = _varints(data, starts)
     ends = places + lengths
@@ -276,7 +287,9 @@ def _varied_records(view: memoryview, data: Bytes, at: int, count: int) -> _Fiel
 
 
 def _record_starts(view: memoryview, at: int, count: int) -> list[int]:
-    """Where ``count`` records begin. The caller checks that each ends where the next one begins."""
+    """Return the start positions of ``count`` records. The caller checks that each record ends where the next
+    one begins.
+    """
     starts = []
     for _ in range(count):
         starts.append(at)
@@ -290,7 +303,7 @@ def _record_starts(view: memoryview, at: int, count: int) -> list[int]:
 
 
 def _varints(data: Bytes, at: Integers) -> tuple[Integers, Integers]:
-    """(values of the zigzag varints at these places, the places after them)"""
+    """Decode the zigzag varints at the given positions. Return their values and the positions after them."""
     byte = data[at]
     raw = (byte & 0x7F).astype(np.uint64)
     at = at + 1
@@ -308,7 +321,9 @@ def _varints(data: Bytes, at: Integers) -> tuple[Integers, Integers]:
 
 
 def _field(data: Bytes, at: Integers) -> tuple[Booleans, Integers, Integers]:
-    """For keys or values: (which are null, where they begin, where they end)"""
+    """Decode a key or value field at each position. Return the null mask, the start positions and the end
+    positions.
+    """
     lengths, begins = _varints(data, at)
     if lengths.min() < _NULL or lengths.max() > len(data):
         raise CorruptBatch(f"keys or values of {lengths.min()} to {lengths.max()} bytes")
@@ -316,8 +331,11 @@ def _field(data: Bytes, at: Integers) -> tuple[Booleans, Integers, Integers]:
 
 
 def _slices(section: pa.Buffer, nulls: Booleans, begins: Integers, ends: Integers) -> pa.Array:
-    """Take these pieces out of the section: every second item of an array of the pieces and the bytes between
-    them."""
+    """Extract the given byte ranges from the records section as an Arrow array.
+
+    The section is viewed as an array that alternates between the bytes to skip and the ranges, and every
+    second item is selected.
+    """
     count = len(begins)
     mask = nulls if nulls.any() else None
     if mask is not None and mask.all():

@@ -1,12 +1,14 @@
-"""Compresses and decompresses the records of a batch, with a limit for the decompressed size.
+"""Compresses and decompresses the records of a batch, with a limit on the decompressed size.
 
-LZ4 at its fast level costs about 0.8 ms per MB; aiokafka's own codec always uses level 9, which is 13 times
-slower, so compression is done here. Blocks are independent because Kafka's Java client refuses linked ones.
+Compression is done here because aiokafka's codec always uses LZ4 level 9, which is 13 times slower than the
+fast level (about 0.8 ms per MB). LZ4 blocks are independent, because Kafka's Java client rejects linked
+blocks.
 
-A section may consist of several frames of lz4 or zstd, or members of gzip, as their formats allow.
+A records section may consist of several lz4 or zstd frames, or several gzip members, as those formats allow.
 
-gzip and snappy come from other clients, and are written again only when compaction has removed records from
-their batches. A snappy section is one block, or several in the framing of xerial's snappy-java (big endian)::
+gzip and snappy batches come from other clients, and are recompressed only when compaction has removed records
+from them. A snappy section is either one block, or several blocks in the framing of xerial's snappy-java (big
+endian)::
 
     | 82 "SNAPPY" 00 | version i32 | compatible version i32 | block length i32 | block | …
 
@@ -32,15 +34,19 @@ from raftlog.record.batch import Compression
 from raftlog.record.frame import Buffer
 
 UNCOMPRESSED_BYTES_MAX: Final = 128 * 1024 * 1024
-"""Limit for the decompressed records of one batch. lz4 reaches a ratio of 255, zstd of thousands."""
+"""The maximum decompressed size of one batch's records. A limit is needed because lz4 can expand data 255
+times, and zstd thousands of times.
+"""
 
 _ZSTD_LEVEL: Final = 1
 _STEP_BYTES: Final = 1024 * 1024
 _FIRST_STEP_BYTES: Final = 64 * 1024
 _FRAMES_MAX: Final = 1_000
-"""Of one batch. Nobody writes so many, and each takes time."""
+"""The maximum number of compression frames in one batch. No real client writes this many, and each one takes
+time to decompress.
+"""
 _GZIP_WINDOW: Final = 16 + zlib.MAX_WBITS
-"""For zlib: the largest window, with gzip's header and trailer."""
+"""zlib's ``wbits`` value for the largest window, with a gzip header and trailer."""
 _XERIAL_MAGIC: Final = b"\x82SNAPPY\0"
 _XERIAL_HEADER_BYTES: Final = 16
 _XERIAL_VERSIONS: Final = struct.pack(">ii", 1, 1)
@@ -49,8 +55,9 @@ _BLOCK_LENGTH: Final = struct.Struct(">i")
 
 
 class _PerThread(threading.local):
-    """One set of zstandard contexts per thread: they take 7 µs to make and must not be shared between
-    threads."""
+    """Holds one set of zstandard contexts per thread. They take 7 µs to create, and must not be shared
+    between threads.
+    """
 
     def __init__(self) -> None:
         self.compressor = zstandard.ZstdCompressor(level=_ZSTD_LEVEL)
@@ -61,10 +68,10 @@ _zstd = _PerThread()
 
 
 def compress(kind: Compression, data: Buffer) -> bytes:
-    """Compress a records section. Frames of lz4 and zstd contain the size of the content.
+    """Compress a records section. lz4 and zstd frames include the size of their content.
 
     Raises:
-        ValueError: ``kind`` is no compression.
+        ValueError: ``kind`` is not a compression codec.
     """
     if kind is Compression.LZ4:
         compressed: bytes = lz4.frame.compress(
@@ -97,11 +104,12 @@ def _compress_snappy(data: Buffer) -> bytes:
 def decompress(kind: int, data: Buffer, bytes_max: int = UNCOMPRESSED_BYTES_MAX) -> bytes:
     """Decompress a records section.
 
-    Memory is limited to ``bytes_max`` plus one step, whatever sizes the data claims.
+    Memory use is limited to ``bytes_max`` plus one decompression step, regardless of the sizes that the data
+    claims.
 
     Raises:
-        CorruptBatch: damaged, truncated, followed by other bytes, of an unsupported compression, or larger
-            than ``bytes_max``.
+        CorruptBatch: the data is damaged or truncated, has trailing bytes, uses an unsupported codec, or
+            expands to more than ``bytes_max``.
     """
     try:
         if kind == Compression.LZ4:
@@ -127,7 +135,7 @@ def _too_many() -> CorruptBatch:
 
 
 def _decompress_lz4(data: Buffer, bytes_max: int) -> bytes:
-    claimed: int = lz4.frame.get_frame_info(data)["content_size"]  # 0: not stored
+    claimed: int = lz4.frame.get_frame_info(data)["content_size"]  # 0 if the size is not stored
     if claimed > bytes_max:
         raise _too_large(bytes_max)
     view = memoryview(data)
@@ -154,14 +162,15 @@ def _decompress_lz4(data: Buffer, bytes_max: int) -> bytes:
 
 
 def _decompress_zstd(data: Buffer, bytes_max: int) -> bytes:
-    claimed = zstandard.frame_content_size(data)  # -1: not stored
+    claimed = zstandard.frame_content_size(data)  # -1 if the size is not stored
     if claimed > bytes_max:
         raise _too_large(bytes_max)
     if claimed > 0:
-        with contextlib.suppress(zstandard.ZstdError):  # there may be several frames
+        # This fails if there are several frames, so fall back to streaming.
+        with contextlib.suppress(zstandard.ZstdError):
             return _zstd.decompressor.decompress(data, max_output_size=claimed, allow_extra_data=False)
-    # Reading the stream checks the size within the limit, but does not show whether the last frame is
-    # complete: the second pass does.
+    # The first pass checks the size against the limit, but cannot tell whether the last frame is complete.
+    # The second pass checks that.
     with zstandard.ZstdDecompressor().stream_reader(data, read_across_frames=True) as reader:
         if len(reader.read(bytes_max + 1)) > bytes_max:
             raise _too_large(bytes_max)
@@ -188,12 +197,15 @@ def _decompress_streams(
     begin: Callable[[], Any],
     decompress: Callable[[Any, memoryview, int], bytes],
 ) -> bytes:
-    """Decompress one stream after another. They are fed in growing steps, because each returns a copy of what
-    is left of the last step.
+    """Decompress a sequence of concatenated streams.
+
+    The input is fed in growing chunks instead of all at once, because each stream returns a copy of the
+    unused part of its last chunk.
 
     Args:
-        begin: makes what decompresses a stream.
-        decompress: feeds it, and returns about so many bytes at most.
+        begin: creates a decompressor for one stream.
+        decompress: feeds a chunk to a decompressor. Its third argument is the approximate limit on the output
+            size.
     """
     view = memoryview(data)
     pieces: list[bytes] = []

@@ -1,14 +1,14 @@
 """Control batches: the markers that end transactions in a partition, in Kafka's format.
 
-A marker is a batch of one record with the transactional and the control bit set. It takes one offset, has no
-sequence, and only brokers write it. The record is always the same 17 bytes except for three fields, so
-neither a codec nor varints are needed::
+A marker is a batch of one record, with the transactional and control bits set. It takes one offset, has no
+sequence number, and is written only by brokers. The record is always the same 17 bytes except for three
+fields, so no codec or varint encoding is needed::
 
     | 32 | 0 | 0 | 0 | 8 | version i16 | type i16 | 12 | version i16 | coordinator_epoch i32 | 0 |
       ^length (16)     ^key of 4 bytes              ^value of 6 bytes                          ^no headers
 
-Bytes with a length are zigzag varints (twice the length). The three zeros are attributes, timestamp delta and
-offset delta. Type 0 aborts, 1 commits.
+The length bytes are zigzag varints (twice the length). The three zeros are the attributes, the timestamp
+delta and the offset delta. Type 0 aborts, and type 1 commits.
 
 Sources: Kafka's documentation, "Control Batches"; KIP-98, "Control Messages".
 """
@@ -45,30 +45,35 @@ CONTROL_BATCH_BYTES: Final = BATCH_HEADER_BYTES + _RECORD.size  # 78
 
 
 ANY_NUMBER: Final = -1
-"""The number in a marker that ends whichever transaction of its epoch is open."""
+"""The ``Marker.number`` that ends whichever transaction of the marker's epoch is open."""
 
 
 class Marker(msgspec.Struct, frozen=True, gc=False):
-    """How one transaction ended. It is named by its producer's epoch and its number within the epoch, so a
-    late marker cannot end another one."""
+    """A transaction marker, which commits or aborts one transaction.
+
+    The transaction is identified by its producer's epoch and its number within that epoch, so a delayed
+    marker cannot end a later transaction.
+    """
 
     producer_id: int
     epoch: int
-    """The epoch of the transaction."""
+    """The producer epoch of the transaction."""
     coordinator_epoch: int
-    """Term of the coordinator that sent it."""
+    """The Raft term of the coordinator that sent the marker."""
     commit: bool
     number: int = 0
-    """How many transactions of this epoch have ended before this one. It is not part of the control batch:
-    a marker in the log ends the transaction that is open there."""
+    """How many transactions of this epoch ended before this one. The number is not stored in the control
+    batch, because a marker in the log always ends the transaction that is open at that point.
+    """
 
 
 def encode_marker(marker: Marker, timestamp_ms: int) -> bytes:
-    """Encode the marker as a batch with base offset 0 and no leader epoch, to be stamped like any other.
+    """Encode a marker as a batch with base offset 0 and no leader epoch. The leader fills those in, as for
+    any other batch.
 
     Args:
         marker: the marker.
-        timestamp_ms: its time, in milliseconds since the epoch.
+        timestamp_ms: the marker's timestamp, in milliseconds since the epoch.
     """
     record = _RECORD.pack(
         *_RECORD_START,

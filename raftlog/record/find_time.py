@@ -1,6 +1,7 @@
-"""Finds the first record of a batch that has reached a time, without decoding keys and values.
+"""Finds the first record in a batch whose timestamp is at or after a given time, without decoding keys and
+values.
 
-Timestamps of a batch need not ascend, because producers set them.
+The timestamps in a batch need not be ascending, because producers set them.
 """
 
 from __future__ import annotations
@@ -13,16 +14,16 @@ from raftlog.record.layout import read_varint
 
 
 def find_time(batch: Buffer, timestamp_ms: int, start: int = 0) -> tuple[int, int] | None:
-    """Find the first record from offset ``start`` on whose timestamp is at least ``timestamp_ms``.
+    """Find the first record at or after offset ``start`` whose timestamp is at least ``timestamp_ms``.
 
     Args:
-        batch: exactly one stamped batch.
+        batch: exactly one batch, with its base offset set.
 
     Returns:
         (offset, timestamp), or None if the batch has no such record.
 
     Raises:
-        CorruptBatch: the records do not decode.
+        CorruptBatch: the records cannot be decoded.
     """
     header = BatchHeader.parse(batch)
     if header.is_log_append_time and not header.has_gaps:
@@ -36,9 +37,9 @@ def find_time(batch: Buffer, timestamp_ms: int, start: int = 0) -> tuple[int, in
     try:
         for _ in range(header.record_count):
             length, at = read_varint(records, at)
-            delta, behind = read_varint(records, at + 1)  # after the attributes
+            delta, behind = read_varint(records, at + 1)  # Skip the attributes byte.
             timestamp = header.max_timestamp if header.is_log_append_time else header.first_timestamp + delta
-            if not -(2**63) <= timestamp < 2**63:  # deltas wrap, as numbers of 64 bits do in other clients
+            if not -(2**63) <= timestamp < 2**63:  # Wrap around like the 64-bit arithmetic of other clients.
                 timestamp = (timestamp + 2**63) % 2**64 - 2**63
             if timestamp >= timestamp_ms:
                 offset = header.base_offset + read_varint(records, behind)[0]

@@ -1,14 +1,15 @@
-"""The log frame: the encoding of one Raft entry, with the same bytes in journal, segments and on the wire.
+"""The log frame: the encoding of one Raft entry, which is identical in the journal (WAL), in segments and on
+the wire.
 
 Layout (big endian, 38 bytes of header, then the payload)::
 
     0        4     8          12    13       14     22      30              38
     | length | crc | prev_crc | kind | version | term | index | leader_time_ms | payload …
 
-``length`` counts every byte of the frame, itself included. ``crc`` is CRC-32C over everything after it,
-including ``prev_crc``, the crc of the frame before. So the crcs form a chain: if two logs have frames with
-the same crc at one index, they are almost certainly the same up to there. A damaged range can be repaired
-from any peer, because the next frame proves its bytes.
+``length`` is the size of the whole frame, including this field. ``crc`` is the CRC-32C of everything after
+it, including ``prev_crc``, which is the CRC of the previous frame. The CRCs therefore form a chain: if two
+logs have the same CRC at some index, they are almost certainly identical up to that index. A damaged range
+can be repaired from any peer, because the following frame verifies the repaired bytes.
 
 The Raft core, storage, brokers and clients import this module. It does no I/O.
 """
@@ -33,25 +34,28 @@ _AFTER_CRC = struct.Struct(">IBBQQQ")
 FRAME_HEADER_BYTES: Final = _HEADER.size  # 38
 FRAME_VERSION: Final = 1
 FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Larger frames are refused everywhere, so that a wrong length field cannot make a reader allocate more
-memory."""
+"""The maximum size of a log frame. Larger frames are rejected everywhere, so that a corrupt length field
+cannot make a reader allocate more memory.
+"""
 FIRST_PREV_CRC: Final = 0
-"""``prev_crc`` of the frame at index 1."""
+"""The ``prev_crc`` of the first frame of a log (index 1)."""
 
 
 class FrameKind(IntEnum):
-    """What a frame's payload is. Clients skip every kind but BATCH."""
+    """The type of a log frame's payload. Clients skip every kind except BATCH."""
 
     NOOP = 0
-    """Empty: the first entry that a new leader commits (Raft section 8)."""
+    """An empty entry, which a new leader commits first (Raft section 8)."""
     BATCH = 1
     """One Kafka RecordBatch v2 with base offset and leader epoch set."""
     COMMAND = 2
-    """One command of the group's state machine (msgpack array: type, version, fields…)."""
+    """One command for the Raft group's state machine (a msgpack array of type, version and fields)."""
     CONF = 3
     """A Raft configuration (encoded ConfState)."""
     SEGMENT_END = 4
-    """Empty: the next frame begins a new segment. Leaders append it from feature level 2 on."""
+    """An empty entry which signals that the next frame starts a new segment. Leaders append it from feature
+    level 2 on.
+    """
 
 
 NOOP: Final = int(FrameKind.NOOP)
@@ -65,8 +69,9 @@ SEGMENT_END: Final = int(FrameKind.SEGMENT_END)
 def encode_frame(
     prev_crc: int, kind: int, term: int, index: int, leader_time_ms: int, payload: Buffer, head: bytes = b""
 ) -> bytes:
-    """Encode a frame, with a single copy of the payload. ``head``: the payload's first bytes, if they are
-    apart."""
+    """Encode a log frame, copying the payload only once. ``head`` is an optional prefix of the payload, held
+    in a separate buffer.
+    """
     after = _AFTER_CRC.pack(prev_crc, kind, FRAME_VERSION, term, index, leader_time_ms)
     length = FRAME_HEADER_BYTES + len(head) + len(payload)
     if length > FRAME_BYTES_MAX:
@@ -77,13 +82,13 @@ def encode_frame(
 
 
 def frame_length(buffer: Buffer, position: int = 0) -> int:
-    """Length in bytes of the frame at ``position``, without any check."""
+    """Return the length in bytes of the frame at ``position``, without validating it."""
     length: int = int.from_bytes(buffer[position : position + 4], "big")
     return length
 
 
 class FrameHeader:
-    """A parsed frame header. ``crc`` is the value in the header; :func:`parse_frame` checks it."""
+    """A parsed log frame header. ``crc`` is the stored value, which :func:`parse_frame` verifies."""
 
     __slots__ = ("crc", "index", "kind", "leader_time_ms", "length", "prev_crc", "term", "version")
 
@@ -100,7 +105,7 @@ class FrameHeader:
         ) = _HEADER.unpack_from(buffer, position)
 
     def encode(self) -> bytes:
-        """Encode the header again."""
+        """Encode the header to bytes."""
         return _HEADER.pack(
             self.length,
             self.crc,
@@ -120,10 +125,11 @@ class FrameHeader:
 
 
 def parse_frame(buffer: Buffer, position: int = 0, *, check: bool = True) -> FrameHeader:
-    """Parse the frame at ``position``; with ``check``, verify its crc.
+    """Parse and validate the header of the frame at ``position``. The CRC is verified only if ``check`` is
+    True.
 
     Raises:
-        CorruptFrame: too short, an impossible length, an unknown version, or a wrong crc.
+        CorruptFrame: the frame is truncated, or has an impossible length, an unknown version or a wrong CRC.
     """
     left = len(buffer) - position
     if left < FRAME_HEADER_BYTES:
@@ -157,8 +163,10 @@ def iter_frames(buffer: Buffer, *, check: bool = True) -> Iterator[tuple[FrameHe
 
 
 def split_frames(buffer: memoryview) -> list[tuple[int, int, int, int, int, int, memoryview]]:
-    """As :func:`iter_frames`, but faster because it makes no header objects: peers send frames with every
-    batch.
+    """Split a buffer into verified log frames.
+
+    This is faster than :func:`iter_frames` because it creates no header objects, which matters because it
+    runs for every replicated batch.
 
     Returns:
         (index, term, kind, leader_time_ms, prev_crc, crc, the whole frame) for each frame.
@@ -178,6 +186,6 @@ def split_frames(buffer: memoryview) -> list[tuple[int, int, int, int, int, int,
                     found.append((index, term, kind, time_ms, prev_crc, crc, frame))
                     position = after
                     continue
-        parse_frame(buffer, position)  # raises with the reason
+        parse_frame(buffer, position)  # The frame is invalid, so this raises CorruptFrame with the reason.
         raise AssertionError(f"the frame at {position} was wrong a moment ago")
     return found

@@ -1,19 +1,19 @@
-"""Gaps: offsets that a partition leaves out where it may have lost records that it had acknowledged.
+"""Gaps: ranges of offsets that a partition skips when it may have lost acknowledged records.
 
-Whoever has read such a record may have stored its offset elsewhere, in a table or a database. If another
-record got that offset, it would be skipped there. So the next records begin behind a gap that is larger than
-what can have been handed out and lost::
+A consumer that has read such a record may have stored its offset elsewhere, such as in a table or a database.
+If a new record reused that offset, the consumer would skip it. New records therefore start after a gap that
+is larger than the number of offsets that can have been assigned and lost::
 
     0 … 41 │ 42 … 137,438,953,513  │ 137,438,953,514 …
     records  gap: no record ever     the next records
 
-A loss goes back to the newest cut of an archive, some seconds, or to the last sync. Where the archive cannot
-be reached it may be longer, and ``raftlog health`` says so: a gap holds what one partition takes in a day at
-1.5 million records a second.
+A loss reaches back to the newest archive cut (cluster snapshot), which is a few seconds old, or to the last
+sync. It may reach further while the archive is unreachable, which ``raftlog health`` reports. A gap is large
+enough for one day of writes to one partition at 1.5 million records per second.
 
-In the log a gap is a run of batches without records. Compaction leaves such batches in Kafka, so Kafka's
-clients pass over them, too. Every gap has the same size, and no partition has as many records. So the
-remainder of a distance is the number of offsets outside of gaps.
+In the log, a gap is a run of batches without records. Kafka's compaction leaves such batches too, so Kafka's
+clients skip them. All gaps have the same size, and no partition has that many records. The distance between
+two offsets modulo the gap size is therefore the number of offsets outside gaps.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from raftlog.record.batch import (
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer
 
 GAP_BATCHES: Final = 64
-"""A gap is a run of so many entries of the log."""
+"""The number of empty batches (log entries) that make up one offset gap."""
 BATCH_OFFSETS: Final = 1 << 31
-"""The most offsets of one batch: the last one's distance from the first is an int32."""
+"""The maximum number of offsets that one batch can cover, because its last offset delta is an int32."""
 GAP_OFFSETS: Final = GAP_BATCHES * BATCH_OFFSETS
 
 _NO_TIME: Final = -1
@@ -53,15 +53,19 @@ def _empty_batch() -> bytes:
 
 
 EMPTY_BATCH: Final = _empty_batch()
-"""A part of a gap, to be stamped like any other batch."""
+"""One of the empty batches that make up an offset gap. The leader sets its base offset, as for any other
+batch.
+"""
 
 
 def is_gap(frame: Buffer, position: int = 0) -> bool:
-    """Whether the BATCH frame at ``position`` has no records. Producers write none of these."""
+    """Return whether the BATCH frame at ``position`` has no records, and so is part of an offset gap.
+    Producers never write empty batches.
+    """
     at = position + FRAME_HEADER_BYTES + _RECORD_COUNT_AT
     return frame[at : at + 4] == b"\0\0\0\0"
 
 
 def offsets_between(first: int, end: int) -> int:
-    """How many offsets there are from ``first`` up to ``end`` outside of gaps."""
+    """Return the number of offsets in ``[first, end)``, not counting those in gaps."""
     return max(end - first, 0) % GAP_OFFSETS

@@ -8,13 +8,16 @@ from raftlog.errors import CorruptBatch
 from raftlog.record.frame import Buffer
 
 NULL: Final = -1
-"""The length of a key or value that is null."""
+"""The encoded length of a null key or value."""
 BODY_BYTES: Final = 3
-"""Size of attributes, timestamp delta and number of headers, for a record without headers whose timestamp
-delta is 0."""
+"""The combined size of the attributes, timestamp delta and header count, for a record with no headers and a
+timestamp delta of 0.
+"""
 RECORD_BYTES_MIN: Final = 7
 DELTA_WIDTHS: Final = ((0, 64, 1), (64, 8_192, 2), (8_192, 1_048_576, 3))
-"""(from, to, size) of offset deltas. No batch made here has more records."""
+"""The varint size of offset deltas, as (first delta, end of the range, bytes). Batches built by raftlog never
+exceed the last range.
+"""
 
 _SHIFT_MAX: Final = 63
 
@@ -31,11 +34,11 @@ def varint(number: int) -> bytes:
 
 
 def read_varint(data: Buffer, at: int) -> tuple[int, int]:
-    """Decode the zigzag varint at ``at``: (its value, the place after it).
+    """Decode the zigzag varint at position ``at``, and return its value and the position after it.
 
     Raises:
-        CorruptBatch: it has more than 64 bits.
-        IndexError: it does not end.
+        CorruptBatch: the varint has more than 64 bits.
+        IndexError: the varint runs past the end of the data.
     """
     raw = shift = 0
     while True:
@@ -50,7 +53,9 @@ def read_varint(data: Buffer, at: int) -> tuple[int, int]:
 
 
 def record_bytes(key_length: int, value_length: int, delta_bytes: int) -> tuple[int, int]:
-    """(value of the record's length field, size of the whole record)"""
+    """Return the value of a record's length field and the record's total size, for a record without
+    headers.
+    """
     key_bytes = len(varint(key_length)) + max(key_length, 0)
     body = BODY_BYTES + delta_bytes + key_bytes + len(varint(value_length)) + value_length
     return body, len(varint(body)) + body

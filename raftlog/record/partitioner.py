@@ -1,8 +1,9 @@
-"""Chooses the partition of a record by Kafka's rule, so that equal keys go to the same partition whatever
-client produces them.
+"""Chooses a record's partition by Kafka's rule, so that equal keys go to the same partition regardless of
+which client produces them.
 
-With a key: ``toPositive(murmur2(key)) % partitions``. Without: one partition until its batch is full, then
-another one (KIP-480), which fills batches and still distributes the load.
+A record with a key goes to ``toPositive(murmur2(key)) % partitions``. Records without a key stick to one
+partition until its batch is full, and then move to another (KIP-480). This fills batches and still spreads
+the load.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ _CACHE_KEYS_MAX: Final = 65_536
 
 
 def murmur2(data: bytes) -> int:
-    """Kafka's variant of MurmurHash2 (``org.apache.kafka.common.utils.Utils.murmur2``), as an unsigned
-    int32."""
+    """Return Kafka's variant of MurmurHash2 (``org.apache.kafka.common.utils.Utils.murmur2``) as an unsigned
+    32-bit integer.
+    """
     length = len(data)
     h = MURMUR2_SEED ^ length
     whole = length & ~3
@@ -51,7 +53,7 @@ class DefaultPartitioner:
         self._sticky = -1
 
     def partition(self, key: bytes | None, n_partitions: int) -> int:
-        """The partition, from 0 to ``n_partitions - 1``. The hash of a key is cached."""
+        """Return the partition for a key, from 0 to ``n_partitions - 1``. The hashes of keys are cached."""
         if key is None:
             sticky = self._sticky
             if not 0 <= sticky < n_partitions:
@@ -63,15 +65,16 @@ class DefaultPartitioner:
         return positive % n_partitions
 
     def on_new_batch(self, partition: int, n_partitions: int) -> None:
-        """A batch of ``partition`` is complete: choose another partition for records without a key, if they
-        used this one."""
+        """Handle the completion of a batch for ``partition``. If records without a key were sticking to it,
+        switch them to another partition.
+        """
         if partition == self._sticky and n_partitions > 1:
             step = 1 + self._random.randrange(n_partitions - 1)
             self._sticky = (partition + step) % n_partitions
 
     def _remember(self, key: bytes) -> int:
         if len(self._hashes) >= _CACHE_KEYS_MAX:
-            # Dropping everything is cheaper than any eviction order, and a full cache means that keys hardly
+            # Clearing the cache is cheaper than any eviction policy, and a full cache means that keys rarely
             # repeat.
             self._hashes.clear()
         positive = self._hashes[key] = murmur2(key) & 0x7FFFFFFF

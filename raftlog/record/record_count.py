@@ -1,8 +1,8 @@
 """Checks that a batch has as many records as its header says.
 
-Readers decode all records of a batch or none. If the number were wrong, every reader would stop at this batch
-for good. So a leader counts the records before it appends the batch, by going from length to length without
-decoding them. Compressed batches must be decompressed for that, which is most of the cost.
+Readers decode either all records of a batch or none, so a wrong count would stop every reader at this batch
+permanently. The leader therefore counts the records before it appends a batch, by following their lengths
+without decoding them. Compressed batches must be decompressed first, which is most of the cost.
 """
 
 from __future__ import annotations
@@ -16,12 +16,14 @@ from raftlog.record.frame import Buffer
 from raftlog.record.layout import RECORD_BYTES_MIN
 
 _VARINT_BITS_MAX: Final = 28
-"""A record's length is an int32."""
+"""The largest shift in a record's length varint, which encodes an int32."""
 
 
 def _record_sizes() -> tuple[tuple[int, ...], ...]:
-    """Size of a record by its first two bytes; 0 if they are not enough, because its length is negative or
-    has more bytes."""
+    """Build a lookup table that gives a record's total size from its first two bytes.
+
+    The entry is 0 if the length is negative or takes more than two bytes.
+    """
     short = [(1 + (first >> 1),) * 256 if not first & 1 else (0,) * 256 for first in range(0x80)]
     long = [
         tuple(
@@ -37,11 +39,11 @@ RECORD_SIZES: Final = _record_sizes()
 
 
 def check_records(batch: Buffer, header: BatchHeader) -> None:
-    """Raise CorruptBatch unless the batch consists of as many records as its header says.
+    """Raise CorruptBatch unless the batch contains as many records as its header says.
 
     Args:
-        batch: exactly one batch, whose header was checked.
-        header: its parsed header.
+        batch: exactly one batch, whose header has been validated.
+        header: the batch's parsed header.
     """
     records: Buffer
     records, at = batch, BATCH_HEADER_BYTES

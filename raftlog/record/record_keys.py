@@ -1,8 +1,10 @@
-"""Finds the keys of records: which ones have none, because compacted topics refuse those, and all of them,
-for queues that give out one task of a key at a time.
+"""Reads the keys of records without decoding their values.
 
-A leader looks at every batch for a compacted topic. Records that have the same layout, as those of one
-producer often do, are looked at together (see ``uniform``); the others are walked through, field by field.
+Compacted topics need this to reject records without a key, and queues need it to deliver one task per key at
+a time.
+
+The leader checks every batch for a compacted topic. Records with the same layout, which is common within one
+producer, are checked together (see ``uniform``). The others are walked field by field.
 """
 
 from __future__ import annotations
@@ -19,19 +21,20 @@ from raftlog.record.record_count import RECORD_SIZES
 from raftlog.record.uniform import WORTHWHILE, count_uniform
 
 _NULL: Final = 1
-"""The length of a key that is null, as one byte."""
+"""The one-byte varint encoding of -1, which is the length of a null key."""
 
 
 def check_keys(batch: Buffer, topic: str) -> None:
-    """Raise InvalidRecord if a record has no key. The arguments are a batch for a compacted topic, whose
-    records were counted, and the topic's name."""
+    """Raise InvalidRecord if a batch for the compacted topic ``topic`` has a record without a key. The
+    batch's record count must have been validated.
+    """
     number = next(records_without_key(batch, BatchHeader.parse(batch)), None)
     if number is not None:
         raise no_key(topic, f"record {number} of a batch")
 
 
 def no_key(topic: str, which: str = "this record", **details: Any) -> InvalidRecord:
-    """The error for a record without a key."""
+    """Return the error for a record without a key in a compacted topic."""
     return InvalidRecord(
         f"topic {topic!r} is compacted, which keeps the newest record of each key, and {which} has no key",
         hint="send a key, or give the topic cleanup_policy=delete",
@@ -40,14 +43,14 @@ def no_key(topic: str, which: str = "this record", **details: Any) -> InvalidRec
 
 
 def records_without_key(batch: Buffer, header: BatchHeader) -> Iterator[int]:
-    """Find the numbers of the records that have no key, counted from 0, in their order.
+    """Yield the zero-based index of each record that has no key, in order.
 
     Args:
-        batch: exactly one batch of a producer, whose records were counted.
-        header: its parsed header.
+        batch: exactly one batch from a producer, whose record count has been validated.
+        header: the batch's parsed header.
 
     Raises:
-        CorruptBatch: the records do not decode.
+        CorruptBatch: the records cannot be decoded.
     """
     records, at = bytes(batch), BATCH_HEADER_BYTES
     if header.attributes & COMPRESSION_MASK != Compression.NONE:
@@ -65,16 +68,16 @@ def records_without_key(batch: Buffer, header: BatchHeader) -> Iterator[int]:
         sizes = RECORD_SIZES
         for number in range(done, count):
             place = at + 1
-            if records[at] > 0x7F:  # the record's length has more bytes
+            if records[at] > 0x7F:  # The record's length takes more than one byte.
                 while records[place] > 0x7F:
                     place += 1
                 place += 1
             size = sizes[records[at]][records[at + 1]] or _size_of(records, at)
-            place += 1  # after the attributes
-            while records[place] > 0x7F:  # the timestamp delta
+            place += 1  # Skip the attributes.
+            while records[place] > 0x7F:  # Skip the timestamp delta.
                 place += 1
             place += 1
-            while records[place] > 0x7F:  # the offset delta
+            while records[place] > 0x7F:  # Skip the offset delta.
                 place += 1
             length = records[place + 1]
             if length == _NULL or (length > 0x7F and read_varint(records, place + 1)[0] < 0):
@@ -85,14 +88,14 @@ def records_without_key(batch: Buffer, header: BatchHeader) -> Iterator[int]:
 
 
 def keys_of(batch: Buffer, header: BatchHeader) -> Iterator[tuple[int, bytes | None]]:
-    """The offset and the key of each record of a batch, in their order.
+    """Yield the offset and key of each record in a batch, in order.
 
     Args:
-        batch: as the log has it. Compaction may have removed some of its records.
-        header: its parsed header.
+        batch: a batch as stored in the log. Compaction may have removed some of its records.
+        header: the batch's parsed header.
 
     Raises:
-        CorruptBatch: the records do not decode.
+        CorruptBatch: the records cannot be decoded.
     """
     records, at = bytes(batch), BATCH_HEADER_BYTES
     if header.attributes & COMPRESSION_MASK != Compression.NONE:
@@ -102,10 +105,11 @@ def keys_of(batch: Buffer, header: BatchHeader) -> Iterator[tuple[int, bytes | N
     try:
         for number in range(header.record_count):
             length, body = read_varint(records, at)
-            _, place = read_varint(records, body + 1)  # the timestamp delta, after the attributes
+            _, place = read_varint(records, body + 1)  # Skip the attributes and the timestamp delta.
             delta, place = read_varint(records, place)
             key_length, place = read_varint(records, place)
-            if not has_gaps:  # as consumers do, whatever a producer has written there
+            # Like consumers, use the record's position instead of the delta that the producer wrote.
+            if not has_gaps:
                 delta = number
             if not 0 <= delta <= header.last_offset_delta or place + key_length > len(records):
                 raise CorruptBatch("a record's key or offset is outside of its batch")
@@ -116,10 +120,10 @@ def keys_of(batch: Buffer, header: BatchHeader) -> Iterator[tuple[int, bytes | N
 
 
 def _lacks_key(records: bytes, at: int) -> bool:
-    """Whether the record that begins here has no key."""
+    """Return whether the record at position ``at`` has no key."""
     _, body = read_varint(records, at)
-    _, place = read_varint(records, body + 1)  # the timestamp delta, after the attributes
-    _, place = read_varint(records, place)  # the offset delta
+    _, place = read_varint(records, body + 1)  # Skip the attributes and the timestamp delta.
+    _, place = read_varint(records, place)  # Skip the offset delta.
     return read_varint(records, place)[0] < 0
 
 

@@ -1,14 +1,14 @@
 """Encodes many records at once, from lists.
 
-A record without headers is, every number a zigzag varint::
+A record without headers has this layout, in which every number is a zigzag varint::
 
     | length | attributes 0 | timestamp delta | offset delta | key length | key | value length | value | 0 |
                                                                                       number of headers ^
 
-Records of one call have the same timestamp, so its delta is 0. If all values have the same length, and all
-keys too, the bytes between them depend only on the offset delta. These bytes are made once and cached, and
-one ``join`` combines them with the values. That takes a third of the compiled codec's time. All other records
-are encoded by the codec.
+The records of one call share a timestamp, so the timestamp delta is 0. If all values have the same length,
+and all keys do too, the bytes between them depend only on the offset delta. These bytes are built once and
+cached, and a single ``join`` combines them with the values. This takes a third of the compiled codec's time.
+All other records are encoded by the codec.
 
 Source: Kafka's documentation, "Record".
 """
@@ -30,13 +30,15 @@ from raftlog.record.partitioner import DefaultPartitioner
 T = TypeVar("T")
 
 ROW_BYTES: Final = 64
-"""Approximate memory of a record besides its value."""
+"""The approximate memory overhead of a record, in addition to its value."""
 _HEADS_MAX: Final = 16_384
-"""Number of cached record heads, enough for a batch of 1 MiB with records of 64 bytes."""
+"""The number of record prefixes that are cached for each layout, which is enough for a 1 MiB batch of 64-byte
+records.
+"""
 
 
 def as_bytes(given: Any, what: str) -> bytes:
-    """Convert bytes-like objects to bytes. InvalidRecord: ``given`` is something else."""
+    """Convert a bytes-like object to bytes. Raise InvalidRecord for any other type."""
     if isinstance(given, (bytes, bytearray, memoryview)):
         return bytes(given)
     message = f"a record's {what} is bytes or None, not {type(given).__name__}"
@@ -48,11 +50,13 @@ def as_bytes(given: Any, what: str) -> bytes:
 def split_if_unsized(
     values: Iterable[Any], keys: Iterable[Any] | None, bytes_max: int
 ) -> Iterator[tuple[Iterable[Any], Iterable[Any] | None]]:
-    """Return values and keys as they are if their number is known. Otherwise they may be endless, so yield
-    them in pieces of about ``bytes_max`` bytes.
+    """Yield (values, keys) in chunks that are safe to hold in memory.
+
+    Inputs with a known length are yielded unchanged. Other iterables may be endless, so they are split into
+    chunks of about ``bytes_max`` bytes.
 
     Raises:
-        InvalidRecord: there are more values than keys, or fewer.
+        InvalidRecord: the numbers of keys and values differ.
     """
     if hasattr(values, "__len__") and (keys is None or hasattr(keys, "__len__")):
         yield values, keys
@@ -73,7 +77,7 @@ def split_if_unsized(
                 goes_on = True
                 break
         if right is not None and theirs is not None and not goes_on:
-            theirs += itertools.islice(right, 1)  # a single surplus key is an error too
+            theirs += itertools.islice(right, 1)  # Read one more key, to detect leftover keys.
         if theirs is not None and len(theirs) != len(some):
             raise InvalidRecord(
                 f"there are {'more' if len(theirs) > len(some) else 'fewer'} keys than values"
@@ -87,46 +91,50 @@ class Rows(Protocol):
 
     @property
     def longest(self) -> int:
-        """Bytes of the longest key or value."""
+        """The size in bytes of the longest key or value."""
         ...
 
     @property
     def lacks_keys(self) -> bool:
-        """Whether a record has no key."""
+        """Whether any record has no key."""
         ...
 
     def __len__(self) -> int: ...
 
     def by_partition(self, partitioner: DefaultPartitioner, count: int) -> Sequence[tuple[int, Rows]] | None:
-        """Assign the records to ``count`` partitions by key: (partition, its records in order) for each that
-        gets any; None if there are no keys."""
+        """Group the records into ``count`` partitions by key.
+
+        Returns (partition, its records in order) for each partition that gets records, or None if there are
+        no keys.
+        """
         ...
 
     def pack(self, start: int, bytes_max: int, compression: Compression) -> tuple[UnsealedBatch, int]:
-        """Encode the records from index ``start`` on: at least one, then as many as fit.
+        """Encode one batch, starting at index ``start``. The batch has at least one record, and as many more
+        as fit.
 
         Args:
-            start: below the number of records.
-            bytes_max: limit for the uncompressed batch, header included.
-            compression: of the batch.
+            start: the index of the first record, which must be less than the number of records.
+            bytes_max: the size limit of the uncompressed batch, including the header.
+            compression: the codec with which to compress the batch.
 
         Returns:
-            (the batch, index after its last record).
+            The batch, and the index after its last record.
         """
         ...
 
 
 class ListRows:
-    """Records from lists.
+    """An implementation of ``Rows`` that is backed by lists.
 
     Args:
-        values: bytes-like, or None; any iterable.
-        keys: as many; None if no record has one.
-        timestamp_ms: the timestamp of all of them.
+        values: any iterable of bytes-like objects or None.
+        keys: one key per value, or None if no record has a key.
+        timestamp_ms: the timestamp of all the records.
 
     Raises:
-        InvalidRecord: a key or value that is not bytes-like, different numbers of keys and values, or an
-            invalid timestamp.
+        InvalidRecord: a key or value is not bytes-like, the numbers of keys and values differ, or the
+            timestamp is invalid.
     """
 
     __slots__ = ("_keys", "_shape", "_timestamp_ms", "_values", "lacks_keys", "longest")
@@ -147,7 +155,9 @@ class ListRows:
         self.longest = max((0, *value_lengths, *key_lengths))
         self.lacks_keys = bool(self._values) and NULL in key_lengths
         self._shape: tuple[int, int] | None = None
-        """(length of each key, or NULL without keys; length of each value), if they are uniform."""
+        """The (key length, value length) that all records share, or None if they differ. The key length is
+        NULL if there are no keys.
+        """
         has_nulls = NULL in value_lengths or (keys is not None and NULL in key_lengths)
         if len(value_lengths) == len(key_lengths) == 1 and not has_nulls:
             self._shape = key_lengths.pop(), value_lengths.pop()
@@ -156,7 +166,7 @@ class ListRows:
         return len(self._values)
 
     def by_partition(self, partitioner: DefaultPartitioner, count: int) -> Sequence[tuple[int, Rows]] | None:
-        """See :meth:`Rows.by_partition`."""
+        """Group the records by the partition of their key. See :meth:`Rows.by_partition`."""
         if self._keys is None:
             return None
         choose = partitioner.partition
@@ -171,7 +181,7 @@ class ListRows:
         return [(index, ListRows(*group, self._timestamp_ms)) for index, group in groups.items()]
 
     def pack(self, start: int, bytes_max: int, compression: Compression) -> tuple[UnsealedBatch, int]:
-        """See :meth:`Rows.pack`."""
+        """Encode one batch of records, starting at index ``start``. See :meth:`Rows.pack`."""
         at = self._timestamp_ms
         if self._shape is None:
             builder = BatchBuilder(bytes_max)
@@ -196,13 +206,15 @@ class ListRows:
 
 
 def _listed(given: Iterable[T]) -> Sequence[T]:
-    """Convert to a sequence that is indexed by position (``series[0]`` of pandas is the row with the *label*
-    0) and does not change while it is encoded."""
+    """Convert an iterable to a sequence that is indexed by position and cannot change during encoding.
+
+    A pandas Series, for example, would not do: ``series[0]`` is the row with the *label* 0.
+    """
     return given if isinstance(given, tuple) else list(given)
 
 
 def _checked(given: Sequence[Buffer | None], what: str) -> tuple[Sequence[bytes | None], set[int]]:
-    """(items as bytes, the set of their lengths)"""
+    """Convert the items to bytes, and return them with the set of their distinct lengths."""
     types = set(map(type, given))
     if types == {bytes}:
         return given, set(map(len, given))  # type: ignore[return-value, arg-type]  # as their types say
@@ -211,7 +223,7 @@ def _checked(given: Sequence[Buffer | None], what: str) -> tuple[Sequence[bytes 
 
 
 def _count_fitting(key_length: int, value_length: int, room: int) -> int:
-    """How many records with these lengths fit into ``room`` bytes, but at least one."""
+    """Return how many records with these lengths fit into ``room`` bytes, but at least one."""
     count = 0
     for first, last, width in DELTA_WIDTHS:
         size = record_bytes(key_length, value_length, width)[1]
@@ -224,8 +236,11 @@ def _count_fitting(key_length: int, value_length: int, room: int) -> int:
 
 @lru_cache(maxsize=8)
 def _record_heads(key_length: int, value_length: int) -> Sequence[bytes]:
-    """The bytes between a value and the next key, or the next value if there are no keys, by offset delta.
-    They begin with the number of headers (0) of the record before."""
+    """Return, for each offset delta, the bytes between the previous record's value and this record's key (or
+    value, if there are no keys).
+
+    Each entry begins with the previous record's header count, which is 0.
+    """
     after = varint(key_length)
     if key_length == NULL:
         after += varint(value_length)

@@ -1,7 +1,8 @@
-"""Sets of offsets, kept as ranges: what is finished in a queue, and who has what.
+"""Sets of offsets that are stored as ranges. Queues use them to track which tasks are finished, and which
+worker holds which tasks.
 
-Most tasks of a queue are finished in about their order, so a few ranges stand for millions of offsets. Only
-gaps cost memory.
+Most tasks in a queue finish roughly in order, so a few ranges represent millions of offsets. Only the gaps
+between them cost memory.
 """
 
 from __future__ import annotations
@@ -13,19 +14,23 @@ from operator import sub
 from typing import Final, Self, TypeAlias
 
 PackedRuns: TypeAlias = tuple[int, ...]
-"""How a set is stored and sent: (skip, take, skip, take, …), counted from offset 0."""
+"""The serialised form of an offset set: alternating counts of offsets to skip and to include, starting from
+offset 0.
+"""
 OFFSET_MAX: Final = 2**62
-"""No offset is as high."""
+"""An upper bound that no real offset reaches."""
 _MANY: Final = 256
-"""A set of so many ranges is added and subtracted as a whole. One range after another would move the ends of
-the lists each time: with 100,000 of them that holds up a broker for many seconds."""
+"""A set with at least this many ranges is added or subtracted in one pass. Doing it range by range would
+shift the lists each time, which blocks a broker for many seconds with 100,000 ranges.
+"""
 
 
 class Runs:
-    """A set of offsets. ``size`` is how many they are, ``len()`` the number of ranges.
+    """A set of offsets, stored as sorted ranges. ``size`` is the number of offsets, and ``len()`` is the
+    number of ranges.
 
     Args:
-        ranges: (first offset, the one after the last) of what is in it.
+        ranges: the initial contents, as (start, end) pairs with an exclusive end.
     """
 
     __slots__ = ("_ends", "_starts", "size")
@@ -35,7 +40,7 @@ class Runs:
         ends: list[int] = []
         self._starts, self._ends, self.size = starts, ends, 0
         last = -1
-        for start, end in ranges:  # most are in their order
+        for start, end in ranges:  # Ranges usually arrive sorted, so appending is the fast path.
             if start >= end:
                 continue
             if start > last:
@@ -53,11 +58,11 @@ class Runs:
 
     @classmethod
     def of(cls, offsets: Iterable[int]) -> Self:
-        """The set of these offsets, in any order."""
+        """Create a set from individual offsets, which may be in any order."""
         made = cls()
         start = end = -1
         for offset in offsets:
-            if offset == end:  # most follow one another
+            if offset == end:  # Most offsets are consecutive.
                 end += 1
             else:
                 made.add(start, end)
@@ -67,10 +72,10 @@ class Runs:
 
     @classmethod
     def unpack(cls, packed: Sequence[int]) -> Self:
-        """The set that :meth:`packed` has described.
+        """Create a set from the output of :meth:`packed`.
 
         Raises:
-            ValueError: these numbers describe none.
+            ValueError: the numbers are not a valid packed set.
         """
         if len(packed) % 2:
             raise ValueError("a set of offsets has an even count of numbers")
@@ -85,13 +90,13 @@ class Runs:
         return made
 
     def packed(self) -> PackedRuns:
-        """The set as numbers, for :meth:`unpack`."""
+        """Return the set in serialised form, which :meth:`unpack` reverses."""
         borders = [0] * (2 * len(self._starts))
         borders[::2], borders[1::2] = self._starts, self._ends
         return tuple(map(sub, borders, chain((0,), borders)))
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
-        """The ranges, as (first offset, the one after the last), in their order."""
+        """Iterate over the ranges in ascending order, as (start, end) pairs with an exclusive end."""
         return zip(self._starts, self._ends, strict=True)
 
     def __len__(self) -> int:
@@ -109,29 +114,31 @@ class Runs:
 
     @property
     def end(self) -> int:
-        """The offset after the last one; 0 if there is none."""
+        """The offset after the highest one in the set, or 0 if the set is empty."""
         return self._ends[-1] if self._ends else 0
 
     def offsets(self) -> Iterator[int]:
-        """The offsets, one by one."""
+        """Yield each offset in ascending order."""
         for start, end in self:
             yield from range(start, end)
 
     def among(self, offsets: Collection[int]) -> list[int]:
-        """Those of these offsets that are in the set, in their order."""
+        """Return the given offsets that are in the set, in ascending order."""
         if self.size <= len(offsets):
             return [offset for offset in self.offsets() if offset in offsets]
         return sorted(offset for offset in offsets if offset in self)
 
     def complement(self, start: int) -> Runs:
-        """All offsets from ``start`` on that are not in the set, which has only higher ones."""
+        """Return all offsets from ``start`` on that are not in the set. The set must contain only offsets
+        above ``start``.
+        """
         found = Runs()
         found._starts, found._ends = [start, *self._ends], [*self._starts, OFFSET_MAX]
         found.size = OFFSET_MAX - start - self.size
         return found
 
     def first(self, count: int) -> Runs:
-        """The lowest offsets, so many at most."""
+        """Return a set of the lowest ``count`` offsets, or of all offsets if there are fewer."""
         found = Runs()
         for start, end in self:
             if found.size >= count:
@@ -140,25 +147,26 @@ class Runs:
         return found
 
     def end_of(self, offset: int) -> int:
-        """The first offset from ``offset`` on that is not in the set."""
+        """Return the first offset at or after ``offset`` that is not in the set."""
         at = bisect_right(self._starts, offset) - 1
         return max(offset, self._ends[at]) if at >= 0 else offset
 
     def start_of(self, offset: int) -> int:
-        """The lowest offset from which all up to ``offset`` (exclusive) are in the set."""
+        """Return the lowest ``start`` for which all of ``[start, offset)`` is in the set."""
         at = bisect_left(self._starts, offset) - 1
         return self._starts[at] if at >= 0 and self._ends[at] >= offset else offset
 
     def within(self, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """The ranges of the offsets in ``[start, end)`` that are in the set, which must not change
-        meanwhile."""
+        """Yield the ranges of the set that lie in ``[start, end)``. The set must not change during
+        iteration.
+        """
         for at in range(bisect_right(self._ends, start), len(self._starts)):
             if self._starts[at] >= end or start >= end:
                 return
             yield max(start, self._starts[at]), min(end, self._ends[at])
 
     def count(self, start: int, end: int) -> int:
-        """How many of the offsets in ``[start, end)`` are in the set."""
+        """Return how many offsets in ``[start, end)`` are in the set."""
         starts, ends = self._starts, self._ends
         low, high = bisect_right(ends, start), bisect_left(starts, end)
         if low >= high or start >= end:
@@ -167,8 +175,9 @@ class Runs:
         return sum(ends[low:high]) - sum(starts[low:high]) - outside
 
     def missing(self, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """The ranges of the offsets in ``[start, end)`` that are not in the set, which must not change
-        meanwhile."""
+        """Yield the ranges in ``[start, end)`` that are not in the set. The set must not change during
+        iteration.
+        """
         for first, following in self.within(start, end):
             if start < first:
                 yield start, first
@@ -177,16 +186,16 @@ class Runs:
             yield start, end
 
     def common(self, other: Runs) -> Runs:
-        """The offsets that are in both sets."""
+        """Return the intersection of the two sets."""
         few, many = (self, other) if len(self) < len(other) else (other, self)
         return Runs(part for start, end in few for part in many.within(start, end))
 
     def without(self, other: Runs) -> Runs:
-        """The offsets that are not in the other set."""
+        """Return the offsets of this set that are not in ``other``."""
         return Runs(part for start, end in self for part in other.missing(start, end))
 
     def overlaps(self, start: int, end: int) -> bool:
-        """Whether an offset of ``[start, end)`` is in the set."""
+        """Return whether any offset in ``[start, end)`` is in the set."""
         at = bisect_right(self._ends, start)
         return start < end and at < len(self._starts) and self._starts[at] < end
 
@@ -201,7 +210,7 @@ class Runs:
             ends.insert(low, end)
             self.size += end - start
             return
-        # the ranges from low to high overlap the new one, or touch it
+        # The ranges at indexes low to high - 1 overlap or touch the new range, so merge them with it.
         start, end = min(start, starts[low]), max(end, ends[high - 1])
         if high - low == 1:
             self.size += end - start - (ends[low] - starts[low])
@@ -243,8 +252,10 @@ class Runs:
             self._replace(low, high, part, part.without(other))
 
     def _around(self, other: Runs) -> tuple[int, int, Runs]:
-        """The ranges that overlap or touch what is between the other's first and last offset: the number of
-        the first one, of the one after the last, and a copy."""
+        """Find the ranges that overlap or touch the span from the first to the last offset of ``other``.
+
+        Returns their start index, their end index (exclusive), and a copy of them.
+        """
         low, high = bisect_left(self._ends, other._starts[0]), bisect_right(self._starts, other._ends[-1])
         return low, high, Runs(zip(self._starts[low:high], self._ends[low:high], strict=True))
 
@@ -253,7 +264,7 @@ class Runs:
         self.size += by.size - part.size
 
     def copy(self) -> Runs:
-        """An independent copy."""
+        """Return an independent copy of the set."""
         copied = Runs()
         copied._starts, copied._ends, copied.size = self._starts.copy(), self._ends.copy(), self.size
         return copied

@@ -1,5 +1,4 @@
-"""A schedule: a task that is put into its topic again and again. Requests and replicated state both have
-it."""
+"""Schedules, which enqueue a task repeatedly. Both requests and the replicated state use this definition."""
 
 from __future__ import annotations
 
@@ -10,36 +9,42 @@ import msgspec
 from raftlog.errors import RecordTooLarge
 
 NAME_HEADER: Final = "task.schedule"
-"""Header of each task that a schedule has put: its name."""
+"""The header of a scheduled task that holds the name of its schedule."""
 TIME_HEADER: Final = "task.scheduled"
-"""The same: for which time it was put, in milliseconds since the epoch."""
+"""The header of a scheduled task that holds the time for which it was scheduled, in milliseconds since the
+epoch.
+"""
 PARTITION: Final = 0
-"""The one that has a topic's schedules and their tasks. Every topic has it, however many are added."""
+"""The partition that stores a topic's schedules and their tasks. Partition 0 exists in every topic, even
+after partitions are added.
+"""
 SCHEDULE_BYTES_MAX: Final = 64 << 10
 
 
 class Schedule(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What to put, and when."""
+    """A task to enqueue repeatedly, and the times at which to enqueue it."""
 
     name: str
     cron: str
-    """Five fields; empty: it has an interval."""
+    """A five-field cron expression, or "" if the schedule uses an interval."""
     timezone: str
-    """Of the cron line."""
+    """The time zone in which the cron expression is evaluated."""
     every_ms: int
-    """It is due at the multiples of this since the epoch; 0: it has a cron line."""
+    """The interval. The task is due at each multiple of it since the epoch. The value is 0 if the schedule
+    uses a cron expression.
+    """
     missed_max: int
-    """Of occurrences that were missed, the newest so many are made up for."""
+    """The maximum number of missed occurrences to catch up on. The newest ones are chosen."""
     value: bytes | None
     headers: tuple[tuple[str, bytes | None], ...]
 
     @property
     def timing(self) -> tuple[str, str, int]:
-        """What says when it is due."""
+        """The fields that determine when the task is due."""
         return self.cron, self.timezone, self.every_ms
 
     def check_size(self) -> None:
-        """Raise RecordTooLarge if no topic takes this schedule."""
+        """Raise RecordTooLarge if the encoded schedule is larger than ``SCHEDULE_BYTES_MAX``."""
         size = len(msgspec.msgpack.encode(self))
         if size > SCHEDULE_BYTES_MAX:
             raise RecordTooLarge(

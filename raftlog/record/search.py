@@ -1,7 +1,7 @@
-"""Finds records by their key, and by text or bytes in keys and values.
+"""Finds records by their key, or by text or bytes in their keys and values.
 
-``raftlog consume`` and the console understand the same patterns, so that a search in one can be repeated in
-the other. :meth:`Filter.may_match` looks at a whole batch at once, and most batches need not be decoded.
+``raftlog consume`` and the console accept the same patterns, so a search in one can be repeated in the other.
+:meth:`Filter.may_match` checks a whole batch at once, so most batches need not be decoded.
 """
 
 from __future__ import annotations
@@ -17,11 +17,12 @@ PATTERN_HELP: Final = "text, or bytes as hex:00ff (text:hex:00ff is that text)"
 
 
 def parse_pattern(given: str) -> str | bytes:
-    """Return the text or the bytes that a user means: ``hex:00ff`` are bytes, everything else is text. Text
-    that begins like that is written ``text:hex:00ff``.
+    """Parse a user's search pattern. A pattern such as ``hex:00ff`` means bytes, and anything else is text.
+
+    To search for text that begins with ``hex:``, write ``text:hex:00ff``.
 
     Raises:
-        ConfigError: what follows ``hex:`` is not hexadecimal.
+        ConfigError: the part after ``hex:`` is not hexadecimal.
     """
     if given.startswith(TEXT_PREFIX):
         return given.removeprefix(TEXT_PREFIX)
@@ -37,29 +38,31 @@ def parse_pattern(given: str) -> str | bytes:
 
 
 def encode_pattern(given: str) -> bytes:
-    """The bytes of a whole key that a user names as :func:`parse_pattern` describes.
+    """Convert a record key, written in the syntax of :func:`parse_pattern`, to bytes.
 
     Raises:
-        ConfigError: as :func:`parse_pattern`.
+        ConfigError: the part after ``hex:`` is not hexadecimal.
     """
     pattern = parse_pattern(given)
     return pattern if isinstance(pattern, bytes) else _encoded(pattern)
 
 
 class Pattern:
-    """Text or bytes to look for.
+    """Text or bytes to search for.
 
-    As in ripgrep's and Vim's *smart case*, text without upper-case letters also matches upper-case ones, and
-    any other text matches exactly. Bytes match exactly.
+    As with *smart case* in ripgrep and Vim, text without upper-case letters matches case-insensitively, and
+    any other text matches exactly. Bytes always match exactly.
     """
 
     __slots__ = ("_folds", "_needle", "_regex")
 
     def __init__(self, pattern: str | bytes) -> None:
         self._folds = False
-        """Whether upper-case ASCII letters match lower-case ones."""
+        """Whether the search ignores the case of ASCII letters."""
         self._regex: re.Pattern[bytes] | None = None
-        """Finds text with other letters than those of ASCII in both cases, once ASCII is in lower case."""
+        """For a case-insensitive pattern with non-ASCII letters, a regex that matches those letters in either
+        case. It runs on data whose ASCII letters are already lower-cased.
+        """
         if isinstance(pattern, bytes):
             self._needle = pattern
             return
@@ -70,20 +73,20 @@ class Pattern:
                 self._regex = re.compile(b"".join(map(_either_case, pattern)))
 
     def is_in(self, data: bytes) -> bool:
-        """Whether ``data`` contains the pattern."""
+        """Return whether ``data`` contains the pattern."""
         if self._folds:
-            data = data.lower()  # of ASCII letters only, so all others remain valid UTF-8
+            data = data.lower()  # bytes.lower() changes only ASCII letters, so the data stays valid UTF-8.
         if self._regex is not None:
             return self._regex.search(data) is not None
         return self._needle in data
 
 
 class Filter:
-    """Which records are wanted.
+    """Selects records by key and by a search pattern.
 
     Args:
-        key: only records with exactly this key; None: with any key, or none.
-        pattern: only records whose key or value contains it; None: all.
+        key: if given, select only records with exactly this key.
+        pattern: if given, select only records whose key or value contains this pattern.
     """
 
     __slots__ = ("_key", "_pattern")
@@ -93,17 +96,19 @@ class Filter:
         self._pattern = pattern
 
     def __bool__(self) -> bool:
-        """Whether it leaves out any record."""
+        """Return whether the filter has any condition."""
         return self._key is not None or self._pattern is not None
 
     def may_match(self, records: bytes) -> bool:
-        """Whether a record in an uncompressed batch may match."""
+        """Return False if no record in an uncompressed batch can match. This is a fast check that may give
+        false positives.
+        """
         if self._key is not None and self._key not in records:
             return False
         return self._pattern is None or self._pattern.is_in(records)
 
     def matches(self, key: bytes | None, value: bytes | None) -> bool:
-        """Whether a record matches."""
+        """Return whether a record with this key and value matches."""
         if self._key is not None and key != self._key:
             return False
         pattern = self._pattern
@@ -113,7 +118,7 @@ class Filter:
 
 
 def _encoded(text: str) -> bytes:
-    # "surrogateescape": an argument of a command with bytes that are no UTF-8
+    # "surrogateescape" restores the original bytes of a command-line argument that is not valid UTF-8.
     return text.encode(errors="surrogateescape")
 
 

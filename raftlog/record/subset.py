@@ -1,8 +1,8 @@
-"""Batches of which some records were removed, as compaction leaves them.
+"""Builds batches from which some records have been removed, as compaction requires.
 
-The rest keep their bytes, because offsets and timestamps are relative to fields of the header that stay as
-they are: the batch still covers the same offsets, with the same producer, epoch and sequence. Kafka's log
-cleaner does the same.
+The remaining records keep their bytes, because their offsets and timestamps are relative to header fields
+that do not change. The batch still covers the same offsets, with the same producer, epoch and sequence
+number. Kafka's log cleaner does the same.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from raftlog.record.layout import read_varint, varint
 _UNTIL_CRC: Final = struct.Struct(">qiibI")
 _AFTER_CRC: Final = struct.Struct(">hiqqqhii")
 NO_TIMESTAMP: Final = -1
-"""The timestamps of a batch without records."""
+"""The value of the timestamp fields in a batch without records."""
 
 
 def keep_records(batch: Buffer, header: BatchHeader, keep: int) -> bytes:
-    """Copy a batch with some of its records, in the same compression.
+    """Return a copy of a batch that has only the selected records, with the same compression.
 
     Args:
-        batch: exactly one batch, whose records decode.
-        header: its parsed header.
-        keep: bit n is set if the n-th record stays; at least one does.
+        batch: exactly one batch, whose records are valid.
+        header: the batch's parsed header.
+        keep: a bit mask in which bit n is set if the n-th record is kept. At least one bit must be set.
     """
     section: Buffer = memoryview(batch)[BATCH_HEADER_BYTES:]
     if header.compression != Compression.NONE:
@@ -53,7 +53,9 @@ def keep_records(batch: Buffer, header: BatchHeader, keep: int) -> bytes:
             delta, rest = read_varint(view, delta_at)
             if has_gaps or delta == number:
                 pieces.append(view[at : body + length])
-            else:  # consumers have gone by its place so far, whatever its producer wrote
+            # The producer wrote a wrong offset delta. Consumers have used the record's position so far, so
+            # store that as the delta.
+            else:
                 record = b"".join((view[body:delta_at], varint(number), view[rest : body + length]))
                 pieces.append(varint(len(record)) + record)
             greatest = max(greatest, header.first_timestamp + later_ms)
@@ -67,12 +69,14 @@ def keep_records(batch: Buffer, header: BatchHeader, keep: int) -> bytes:
 
 
 def empty_batch(header: BatchHeader) -> bytes:
-    """A batch without records that covers the same offsets, so that readers find their way on."""
+    """Return a batch without records that covers the same offsets as ``header``, so that readers can advance
+    past them.
+    """
     return batch_without_records(header.base_offset, header.next_offset, header.leader_epoch)
 
 
 def batch_without_records(start: int, end: int, leader_epoch: int = 0) -> bytes:
-    """A batch that covers the offsets from ``start`` to ``end - 1`` and has no records."""
+    """Return a batch without records that covers the offsets from ``start`` to ``end - 1``."""
     return _encode(
         BatchHeader(
             start,

@@ -1,4 +1,4 @@
-"""What makes a record a task, or the result of one: the headers that brokers and clients both read."""
+"""The record headers and topic names that brokers and clients use for tasks and their results."""
 
 from __future__ import annotations
 
@@ -8,24 +8,29 @@ from typing import Final, TypeAlias
 Headers: TypeAlias = Iterable[tuple[str, bytes | None]]
 
 DUE_HEADER: Final = "task.due"
-"""Of a delayed task: the time before which it is not to be done, in milliseconds since the epoch."""
+"""The header of a delayed task that holds its earliest start time, in milliseconds since the epoch."""
 PRIORITY_HEADER: Final = "task.priority"
 PRIORITY_MAX: Final = 100
-"""Priorities reach from the negative of this to this."""
+"""Priorities range from -PRIORITY_MAX to PRIORITY_MAX."""
 ID_HEADER: Final = "task.id"
-"""The id that its caller gave a task."""
+"""The header that holds a task's caller-supplied id."""
 OWN_ID_EPOCH: Final = 0x7A5C
-"""A task with such an id is the only batch of a producer with this epoch, whose id follows from the task's.
-So a partition knows it again as it knows any batch that is sent twice."""
+"""The producer epoch of tasks with a caller-supplied id. Such a task is the only batch of a producer whose id
+is derived from the task's id, so a partition deduplicates it like any other resent batch.
+"""
 
 DEAD_ENDING: Final = ".dead"
-"""Of the topic with the dead letters of another one, unless somebody names one."""
+"""The suffix that forms the default name of a topic's dead-letter topic."""
 REVIVE_ENDING: Final = ".revive"
-"""Of the group whose queue, on a topic of dead letters, notes which of them were retried or removed."""
+"""The suffix of the group whose queue on a dead-letter topic tracks which dead letters were retried or
+removed.
+"""
 RESULTS_ENDING: Final = ".results"
 STATE_HEADER: Final = "task.state"
 TOPIC_HEADER: Final = "task.topic"
-"""Of a result: the id of the queue's topic. An older one of the same name may have left results."""
+"""The header of a result that holds the id of the queue's topic. It tells apart results left by an earlier
+topic with the same name.
+"""
 REASON_HEADER: Final = "task.reason"
 DONE: Final = b"done"
 FAILED: Final = b"failed"
@@ -33,7 +38,9 @@ CANCELLED: Final = b"cancelled"
 
 
 def due_ms(headers: Headers) -> int:
-    """When a task may be done; 0: at once. A header that is no number says nothing."""
+    """Return a task's earliest start time, or 0 if it may start immediately. A header that is not a number is
+    ignored.
+    """
     for name, value in headers:
         if name == DUE_HEADER and value is not None and value.isdigit() and len(value) < 19:
             return int(value)
@@ -41,7 +48,7 @@ def due_ms(headers: Headers) -> int:
 
 
 def priority_of(headers: Headers) -> int:
-    """The priority of a task, within the limits. A header that is no number says nothing."""
+    """Return a task's priority, clamped to the valid range. A header that is not a number is ignored."""
     for name, value in headers:
         if name == PRIORITY_HEADER and value and value.removeprefix(b"-").isdigit() and len(value) < 19:
             return min(max(int(value), -PRIORITY_MAX), PRIORITY_MAX)
@@ -49,10 +56,10 @@ def priority_of(headers: Headers) -> int:
 
 
 def result_key(partition: int, offset: int) -> bytes:
-    """The key of a task's result."""
+    """Return the record key under which a task's result is stored."""
     return b"%d-%d" % (partition, offset)
 
 
 def revive_group(topic: str) -> str:
-    """The group that notes which dead letters of a queue were retried or removed."""
+    """Return the name of the group that tracks which dead letters of a queue were retried or removed."""
     return topic[:200] + REVIVE_ENDING

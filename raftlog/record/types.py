@@ -1,4 +1,4 @@
-"""What users see of records: the record itself, and where it is in a topic."""
+"""The public types for records, and for their locations in a topic."""
 
 from __future__ import annotations
 
@@ -27,25 +27,27 @@ class Record(msgspec.Struct, Generic[RecordT], frozen=True, gc=False):
     """One record as a consumer returns it.
 
     ``key`` and ``value`` are the bytes in the log, or None. If the consumer has a deserializer, ``value`` is
-    its result: annotate ``Record[bytes]`` or ``Record[Order]``. Records are not tracked by the garbage
-    collector: a value exists before its record, so it cannot refer back to it.
+    the deserialized object. Annotate records as ``Record[bytes]`` or ``Record[Order]``. The garbage collector
+    does not track records, because a value is created before its record and so cannot refer back to it.
     """
 
     topic: str
     partition: int
     offset: int
     timestamp_ms: int
-    """Milliseconds since the epoch, set by the producer, or by the broker if the topic says so
-    (``message_timestamp_type``); -1 if a foreign producer set none. Producers may set any number, for example
-    microseconds by mistake."""
+    """The record's timestamp in milliseconds since the epoch. The producer sets it, unless the topic's
+    ``message_timestamp_type`` makes the broker set it. It is -1 if a third-party producer set none. Producers
+    may set any number, for example microseconds by mistake.
+    """
     key: bytes | None
     value: RecordT | MaybeNone
     headers: Headers = ()
 
     @property
     def datetime(self) -> datetime:
-        """``timestamp_ms`` as an aware datetime in UTC. Python has none before the year 1 or after 9999: the
-        first or last one stands for such a time."""
+        """The timestamp as a timezone-aware datetime in UTC. Timestamps outside Python's range (years 1 to
+        9999) are clamped to that range.
+        """
         try:
             return _EPOCH + timedelta(milliseconds=self.timestamp_ms)
         except OverflowError:
@@ -53,8 +55,9 @@ class Record(msgspec.Struct, Generic[RecordT], frozen=True, gc=False):
 
 
 class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
-    """Where a record was written. ``offset`` is -1 if no acknowledgement was requested (acks=0).
-    ``timestamp_ms`` is the producer's."""
+    """The location at which a record was written. ``offset`` is -1 if no acknowledgement was requested
+    (acks=0), and ``timestamp_ms`` is the timestamp that the producer set.
+    """
 
     topic: str
     partition: int
@@ -63,8 +66,9 @@ class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
 
 
 class BatchRange(msgspec.Struct, frozen=True, gc=False):
-    """Where the ``count`` records of one batch were written: offsets ``base_offset`` to
-    ``base_offset + count - 1``."""
+    """The location at which the ``count`` records of one batch were written: offsets ``base_offset`` to
+    ``base_offset + count - 1``.
+    """
 
     topic: str
     partition: int

@@ -1,9 +1,9 @@
-"""Checks many records at once that have the same layout, as those of one producer often do.
+"""Validates many records at once if they have the same layout, which is common within one producer.
 
-If all keys and all values have the same length, records are at a fixed distance. Then the first bytes of all
-records are one slice of the section, the second bytes another, and so on. Only the few bytes with lengths and
-deltas have to be looked at, and each slice is compared as a whole. ``layout`` and ``rows`` describe the
-fields.
+If all keys have the same length and all values do too, the records lie at a fixed stride. The first bytes of
+all records then form one strided slice of the section, the second bytes another, and so on. Only the few
+bytes that hold lengths and deltas need checking, and each slice is compared in one operation. ``layout`` and
+``rows`` describe the fields.
 """
 
 from __future__ import annotations
@@ -14,16 +14,18 @@ from raftlog.record.layout import DELTA_WIDTHS, NULL, read_varint
 
 _HIGH_BIT: Final = bytes(byte & 0x80 for byte in range(256))
 WORTHWHILE: Final = 32
-"""Fewer records are decoded one by one in less time."""
+"""The minimum number of records for which the bulk check is faster than decoding them one by one."""
 _SHORT_RUNS_MAX: Final = 8
 
 
 def is_uniform(batch: bytes, begin: int, count: int) -> bool:
-    """Whether there are ``count`` records from ``begin`` to the end, in few runs of the same layout. If not,
-    nothing is known about them.
+    """Return True if the bytes from ``begin`` to the end are ``count`` valid records, in a few runs with the
+    same layout.
+
+    False does not mean that the records are invalid, only that this fast check cannot tell.
 
     Raises:
-        CorruptBatch: they do not decode.
+        CorruptBatch: the records cannot be decoded.
     """
     if count < WORTHWHILE:
         return False
@@ -38,19 +40,20 @@ def is_uniform(batch: bytes, begin: int, count: int) -> bool:
 
 
 def count_uniform(records: bytes, at: int, done: int, count: int) -> tuple[int, int]:
-    """Find how many records from ``at`` on are well formed, without headers, and like the first of them.
+    """Count the records from position ``at`` on that are well formed, have no headers, and have the same
+    layout as the first.
 
     Args:
-        records: uncompressed; other bytes may be before them.
-        at: where a record begins.
-        done: how many records are before it.
-        count: how many there should be in all.
+        records: the uncompressed records, which may be preceded by other bytes.
+        at: the position at which a record starts.
+        done: the number of records before that position.
+        count: the expected total number of records.
 
     Returns:
-        (number of these records, the place after them)
+        The number of such records, and the position after them.
 
     Raises:
-        CorruptBatch: they do not decode.
+        CorruptBatch: the records cannot be decoded.
     """
     last = next((end for _, end, _ in DELTA_WIDTHS if done < end), 0)
     try:
@@ -71,7 +74,7 @@ def count_uniform(records: bytes, at: int, done: int, count: int) -> tuple[int, 
     lengths = (*range(at, body + 1), *range(key_length_at, key_at), *range(key_end, value_at), end - 1)
     for place in lengths:
         left = _count_equal(records[place : place + left * size : size], records[place])
-    for place in range(body + 1, key_length_at):  # deltas: any number of the same size
+    for place in range(body + 1, key_length_at):  # The deltas may have any value of the same varint width.
         high_bits = records[place : place + left * size : size].translate(_HIGH_BIT)
         left = _count_equal(high_bits, records[place] & 0x80)
     if left < 1 or read_varint(records, offset_at + (left - 1) * size)[0] != done + left - 1:
@@ -80,7 +83,7 @@ def count_uniform(records: bytes, at: int, done: int, count: int) -> tuple[int, 
 
 
 def _count_equal(column: bytes, byte: int) -> int:
-    """How many bytes at the beginning are this one."""
+    """Return how many leading bytes of ``column`` are equal to ``byte``."""
     wanted = bytes((byte,))
     if column == wanted * len(column):
         return len(column)

@@ -1,7 +1,8 @@
-"""What type checkers know of the values of records, tasks and steps.
+"""Type variables and helper types for the values of records, tasks and steps.
 
-Handles take the type from their deserializer, so ``log.consumer("orders")`` is a ``Consumer[bytes]``, and
-with ``value_deserializer=raftlog.serde.pydantic(Order)`` it is a ``Consumer[Order]``.
+Consumers and other handles take their value type from their deserializer. ``log.consumer("orders")`` is a
+``Consumer[bytes]``, and with
+``value_deserializer=raftlog.serde.pydantic(Order)`` it is a ``Consumer[Order]``.
 """
 
 from __future__ import annotations
@@ -10,24 +11,29 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
 
 MaybeNone: TypeAlias = Any
-"""In ``bytes | MaybeNone``: None is possible, and a program that knows better need not check for it. Python's
-own type stubs do the same."""
+"""Used as in ``bytes | MaybeNone`` to say that None is possible, without forcing callers to check for it.
+Python's own type stubs use the same trick.
+"""
 
 
 class Undeclared(Any):  # type: ignore[misc]
-    """The type of a value of which a program says nothing, as in ``record: raftlog.Record``. It may be used
-    in any way. Unlike Any it does not spread: ``b"for " + record.value`` is bytes."""
+    """The value type of a generic class that is annotated without a type argument, as in
+    ``record: raftlog.Record``.
+
+    Such a value may be used in any way. Unlike Any, the type does not propagate: ``b"for " + record.value``
+    is bytes.
+    """
 
 
 if TYPE_CHECKING:  # typing.TypeVar takes a default only from Python 3.13 on
     import typing_extensions
 
     RecordT = typing_extensions.TypeVar("RecordT", covariant=True, default=Undeclared | Any)
-    """Of records and tasks."""
+    """The value type of records and tasks."""
     ValueT = typing_extensions.TypeVar("ValueT", covariant=True, default=Any)
-    """Of handles."""
+    """The value type of handles, such as consumers and queues."""
     ReadT = typing_extensions.TypeVar("ReadT", default=bytes)
-    """Of methods that take a deserializer, or leave values as they are."""
+    """The value type of methods that take an optional deserializer. It defaults to bytes."""
 else:
     RecordT = TypeVar("RecordT", covariant=True)
     ValueT = TypeVar("ValueT", covariant=True)
@@ -37,7 +43,7 @@ PlainT = TypeVar(
     "PlainT",
     bound=float | str | list[int] | list[float] | list[str] | dict[str, int] | dict[str, str] | None,
 )
-"""Types that are the same after a way through JSON."""
+"""A type whose values are unchanged by a round trip through JSON."""
 
 
 class Deserializes(Protocol[ValueT]):
@@ -45,4 +51,4 @@ class Deserializes(Protocol[ValueT]):
 
     @property
     def deserialize(self) -> Callable[[bytes], ValueT]:
-        """Makes a value of its bytes."""
+        """The function that converts bytes to a value."""

@@ -1,7 +1,7 @@
-"""What names a *volume*: an immutable file of log frames that holds a partition's older records.
+"""The descriptor of a *volume*: an immutable file of log frames that holds a partition's older records.
 
-The state machine of a partition lists its volumes, and storage has their files, so both import this module.
-``raftlog.storage.volumes`` describes the file.
+A partition's state machine lists its volumes, and storage holds their files, so both import this module.
+``raftlog.storage.volumes`` describes the file format.
 """
 
 from __future__ import annotations
@@ -10,32 +10,44 @@ import msgspec
 
 
 class Volume(msgspec.Struct, frozen=True, array_like=True):
-    """One volume. A partition's volumes follow one another without a gap: each begins at the ``end_offset``
-    of the one before. The log continues behind the last one."""
+    """Describes one volume file (a compacted or remote segment).
+
+    A partition's volumes are contiguous: each begins at the previous one's ``end_offset``, and the log
+    continues after the last one.
+    """
 
     base_offset: int
     end_offset: int
-    """Record offset after the last one that the volume covers, whether or not that record is still there."""
+    """The offset after the last one that the volume file covers, even if the last record has been removed."""
     last_index: int
     last_term: int
     last_crc: int
-    """Index, term and crc of the last log entry that the volume covers. The next entry follows this crc."""
+    """The index, term and CRC of the last log entry that the volume file covers. The next entry has this CRC
+    as its ``prev_crc``.
+    """
     length: int
-    """Of the file, in bytes."""
+    """The size of the file in bytes."""
     sha256: bytes
-    """Of the whole file. It is a part of the file's name."""
+    """The SHA-256 hash of the whole file, which is also part of the file's name."""
     crc: int
-    """Of the end of the file, which contains the checksums of everything before. So any part of the file can
-    be checked when it is read."""
+    """The CRC of the file's trailer. The trailer contains checksums of everything before it, so any part of
+    the file can be verified when it is read.
+    """
     record_count: int
-    """Records in it, tombstones included."""
+    """The number of records in the file, including tombstones."""
     tombstone_count: int
-    """Records with a key and without a value. A compaction removes those that are old enough."""
+    """The number of tombstones (records with a key but no value). Compaction removes them once they are old
+    enough.
+    """
     max_timestamp: int
-    """Greatest timestamp of its records; -1 if it has none."""
+    """The greatest timestamp of the file's records, or -1 if it has none."""
     is_archived: bool = False
-    """The archive has it, so replicas need no file of their own."""
+    """Whether the file is stored in the archive, so that replicas need no local copy."""
     last_batch_ms: int = 0
-    """Leader time of its last batch; 0: that has to be read."""
+    """The log time (the leader's replicated clock) of the file's last batch, or 0 if it must be read from the
+    file.
+    """
     is_lost: bool = False
-    """It stands for records that nobody has any more, and has none. Readers are told of them."""
+    """Whether this is an empty placeholder for records that were lost from every copy. Readers are notified
+    of the loss.
+    """
