@@ -176,7 +176,7 @@ class LeaderRouter:
     async def ask_broker(self, broker_id: int, request: Request[R], *, timeout: float) -> R:
         """Send a request to one broker, which may be this one, and return the response.
 
-        ``timeout`` is in seconds, and applies only to other brokers.
+        ``timeout`` is in seconds, and includes the time to connect. It applies only to other brokers.
 
         Raises:
             RaftlogError: The request was rejected, or the broker cannot be reached.
@@ -206,8 +206,11 @@ class LeaderRouter:
         if broker_id == self._broker_id:
             answer, buffers = await self.ask_here(request, payload)
             return answer, b"".join(buffers)
+        loop = asyncio.get_running_loop()
+        began = loop.time()
         connection = await self._peers.connect(broker_id, timeout, bulk=bulk)
-        return await connection.call(request, (payload,) if payload else (), timeout=timeout)
+        remaining = max(timeout - (loop.time() - began), 0.0)
+        return await connection.call(request, (payload,) if payload else (), timeout=remaining)
 
 
 def _named_in(error: RaftlogError) -> int | None:

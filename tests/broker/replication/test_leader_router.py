@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 
 import pytest
 
 from raftlog.broker.replication.leader_router import METADATA_LOG, LeaderRouter, is_retriable
 from raftlog.broker.replication.leader_table import LeaderTable
-from raftlog.errors import Busy, ConfigError, ConnectionLost, LeadershipLost, NotLeader, UnknownReplica
+from raftlog.errors import (
+    Busy,
+    ConfigError,
+    ConnectionLost,
+    LeadershipLost,
+    NotLeader,
+    RequestTimeout,
+    UnknownReplica,
+)
 from raftlog.net.rpc import Empty, MetadataRequest
 from raftlog.state.image import Partition, Topic
 from simulator.loop import SimLoop
@@ -150,6 +159,22 @@ def test_nobody_is_asked_for_a_deleted_log(brokers):
     with pytest.raises(UnknownReplica):
         brokers.ask()
     assert not brokers.asked
+
+
+def test_connecting_and_calling_share_one_timeout(brokers):
+    async def call(request, payload, *, timeout):
+        await asyncio.sleep(timeout)
+        raise RequestTimeout("no response")
+
+    async def connect_slowly(broker_id, timeout, *, bulk):
+        await asyncio.sleep(0.8 * timeout)
+        return SimpleNamespace(call=call)
+
+    brokers.connect = connect_slowly
+    began = brokers.loop.time()
+    with pytest.raises(RequestTimeout):
+        brokers.loop.run_until_complete(brokers.router.ask_broker(1, REQUEST, timeout=1.0))
+    assert brokers.loop.time() - began == pytest.approx(1.0, abs=0.05)
 
 
 def test_a_replica_that_has_lost_its_leader_is_asked_itself_until_it_knows_one():
