@@ -17,19 +17,22 @@ if TYPE_CHECKING:
     from raftlog.security.acls import Acl
 
 app = typer.Typer(
-    help="List and change who may do what, in sentences such as: allow ann read topic orders.",
+    help="List and change access control rules (ACLs), such as: allow ann read topic orders.",
     no_args_is_help=True,
 )
 
 _User = Annotated[
     str,
-    typer.Argument(metavar="USER", help="Name of a user, or: everybody.", autocompletion=complete_user),
+    typer.Argument(
+        metavar="USER", help="Name of a user, or 'everybody' for all users.", autocompletion=complete_user
+    ),
 ]
 _Operations = Annotated[
     str,
     typer.Argument(
         metavar="OPERATION",
-        help="read, write, create, delete, alter, describe …, or all. Several: read,write.",
+        help="An operation (read, write, create, delete, alter, describe, …) or 'all'. Separate several "
+        "with commas: read,write.",
         autocompletion=complete_operation,
     ),
 ]
@@ -37,8 +40,8 @@ _Resource = Annotated[
     str,
     typer.Argument(
         metavar="RESOURCE",
-        help="topic, group or transactional-id, and its name; topics, groups, transactional-ids for all; or "
-        "cluster.",
+        help="topic, group or transactional-id, followed by NAME; topics, groups or transactional-ids "
+        "for every resource of that type; or cluster.",
         autocompletion=complete_resource,
     ),
 ]
@@ -46,8 +49,12 @@ _Name = Annotated[
     str | None,
     typer.Argument(metavar="NAME", help="Name of the resource.", autocompletion=complete_acl_name),
 ]
-_Prefix = Annotated[bool, typer.Option("--prefix", help="For all names that begin with NAME.")]
-_From = Annotated[str, typer.Option("--from", metavar="ADDRESS", help="Where the user comes from.")]
+_Prefix = Annotated[
+    bool, typer.Option("--prefix", help="Apply to all resources whose names begin with NAME.")
+]
+_From = Annotated[
+    str, typer.Option("--from", metavar="ADDRESS", help="The address from which the user connects.")
+]
 
 
 @app.command("list")
@@ -55,7 +62,7 @@ def list_acls(
     ctx: typer.Context,
     user: Annotated[
         str | None,
-        typer.Argument(metavar="USER", help="Only those that name this user.", autocompletion=complete_user),
+        typer.Argument(metavar="USER", help="List only the ACLs of this user.", autocompletion=complete_user),
     ] = None,
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
@@ -72,7 +79,7 @@ def list_acls(
         return
     write_out("".join(f"{describe_acl(acl)}\n" for acl in acls).encode())
     if not found.acls:
-        say("there are no ACLs, so everybody may do everything")
+        say("there are no ACLs, so all users have full access")
 
 
 def _sorted(acls: list[Acl]) -> list[Acl]:
@@ -93,11 +100,11 @@ def _as_json(acl: Acl) -> dict[str, Any]:
     }
 
 
-@app.command("deny", help="Deny something to a user, whatever else allows it.")
+@app.command("deny", help="Deny an operation to a user, even if another ACL allows it.")
 @app.command(
     "allow",
-    help="Allow a user to do something.\n\n"
-    "To read as a member of a group takes two: allow ann read topic orders; allow ann read group billing.",
+    help="Allow a user to perform an operation.\n\nReading as a member of a group needs two ACLs: allow "
+    "ann read topic orders; allow ann read group billing.",
 )
 def allow_or_deny(
     ctx: typer.Context,
@@ -146,13 +153,14 @@ def remove(
         list[str] | None,
         typer.Argument(
             metavar="[allow|deny] USER [OPERATION [RESOURCE [NAME]]]",
-            help="As in `raftlog acls list`. What is left out may be anything.",
+            help="The ACLs to remove, written as in `raftlog acls list`. Omitted parts match anything.",
             autocompletion=complete_user,
         ),
     ] = None,
     prefix: _Prefix = False,
     host: Annotated[
-        str | None, typer.Option("--from", metavar="ADDRESS", help="Where the user comes from.")
+        str | None,
+        typer.Option("--from", metavar="ADDRESS", help="The address from which the user connects."),
     ] = None,
     every: Annotated[bool, typer.Option("--all", help="Remove every ACL.")] = False,
     cluster: ClusterOption = "default",
@@ -163,14 +171,16 @@ def remove(
     from raftlog.security.words import describe_acl, parse_selection
 
     if every == bool(words):
-        raise ConfigError("name ACLs as `raftlog acls list` shows them, or --all: one of the two")
+        raise ConfigError(
+            "specify either the ACLs to remove (as `raftlog acls list` shows them) or --all, but not both"
+        )
     is_chosen = parse_selection(words, prefix=prefix, host=host) if words else lambda _: True
     with connected(ctx, cluster) as log:
         found = log.describe_security()
         chosen = _sorted([acl for acl in found.acls if is_chosen(acl)])
         if not chosen:
-            sought = f"is no ACL {' '.join(words)!r}" if words else "are no ACLs"
-            raise ConfigError(f"there {sought}: `raftlog acls list` shows those that exist")
+            sought = f"is no ACL that matches {' '.join(words)!r}" if words else "are no ACLs"
+            raise ConfigError(f"there {sought}: `raftlog acls list` shows the existing ACLs")
         lines = "".join(f"{describe_acl(acl)}\n" for acl in chosen)
         kept = [acl for acl in found.acls if acl not in chosen]
         if not yes:
@@ -178,7 +188,9 @@ def remove(
         confirm(find_consequences(found, acls=kept), yes=True)
         if not yes:
             typer.confirm(
-                "Remove this?" if len(chosen) == 1 else f"Remove these {len(chosen)}?", abort=True, err=True
+                "Remove this ACL?" if len(chosen) == 1 else f"Remove these {len(chosen)} ACLs?",
+                abort=True,
+                err=True,
             )
         log.remove_acls(chosen)
     console().print(f"removed {len(chosen)}")
@@ -193,7 +205,12 @@ def check(
     name: _Name = None,
     host: Annotated[
         str,
-        typer.Option("--from", metavar="ADDRESS", help="Where the user comes from; else: nowhere special."),
+        typer.Option(
+            "--from",
+            metavar="ADDRESS",
+            help="The address from which the user connects. By default, ACLs for specific addresses are "
+            "ignored.",
+        ),
     ] = "*",
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
@@ -216,9 +233,9 @@ def check(
         allowed = authorizer.allows(*question)
         rule = None if authorizer.is_free(client) else authorizer.find_decisive(*question)
         if authorizer.is_open:
-            reason = "there are no ACLs, so everybody may do everything"
+            reason = "there are no ACLs, so all users have full access"
         elif authorizer.is_free(client):
-            reason = "super users may do everything"
+            reason = "super users have full access"
         else:
             reason = "no ACL allows it" if rule is None else describe_acl(rule)
         answers.append(

@@ -10,32 +10,32 @@ from raftlog.errors import RaftlogError
 from raftlog.telemetry.visible import shell_command
 
 _ADVICE: Final[dict[type[RaftlogError], str]] = {
-    errors.UnknownTopic: "create it with `raftlog topics create`; `raftlog topics list` shows what exists",
-    errors.TopicExists: "--exist-ok accepts it",
-    errors.UnknownGroup: "`raftlog groups list` shows those that exist",
-    errors.UnknownQueue: "`raftlog queues list` shows those that exist",
-    errors.UnknownUser: "`raftlog users list` shows those that exist",
-    errors.UserExists: "`raftlog users passwd` gives it another password",
-    errors.DeserializationError: "--from continues after it",
-    errors.LogTruncated: "--from continues there",
+    errors.UnknownTopic: "create it with `raftlog topics create`; `raftlog topics list` shows all topics",
+    errors.TopicExists: "pass --exist-ok to accept an existing topic",
+    errors.UnknownGroup: "`raftlog groups list` shows the existing groups",
+    errors.UnknownQueue: "`raftlog queues list` shows the existing queues",
+    errors.UnknownUser: "`raftlog users list` shows the existing users",
+    errors.UserExists: "use `raftlog users passwd` to change the password",
+    errors.DeserializationError: "use --from to continue after this record",
+    errors.LogTruncated: "use --from to continue from the new end of the log",
     errors.NotRunning: "start one with `raftlog start`",
-    errors.ClusterInUse: "close them, or use --force",
-    errors.AlreadyRunning: "`raftlog shutdown` stops it; --cluster gives the new one another name",
-    errors.DataNotFound: "--data-dir names the present directory; --archive goes on from an archive; --new "
-    "starts an empty cluster",
-    errors.ArchiveInUse: "--take-over goes on with these disks all the same",
-    errors.ArchiveTaken: "--take-over goes on with these disks all the same",
-    errors.DataNotNew: "name another directory with --data-dir, or move this data away",
-    errors.InvalidTransaction: "`raftlog transactions abort` ends it",
-    errors.TransactionTimedOut: "do its work again",
+    errors.ClusterInUse: "close the clients, or use --force",
+    errors.AlreadyRunning: "stop it with `raftlog shutdown`, or choose another name with --cluster",
+    errors.DataNotFound: "pass the data's current location with --data-dir, restore from an archive with "
+    "--archive, or start an empty cluster with --new",
+    errors.ArchiveInUse: "pass --take-over to start from these disks anyway",
+    errors.ArchiveTaken: "pass --take-over to start from these disks anyway",
+    errors.DataNotNew: "choose another directory with --data-dir, or move the existing data away",
+    errors.InvalidTransaction: "abort it with `raftlog transactions abort`",
+    errors.TransactionTimedOut: "repeat the work in a new transaction",
     errors.CommitInDoubt: "`raftlog transactions list` shows whether it was committed",
-    errors.UnknownTransactionalId: "`raftlog transactions list --all` shows those that exist",
+    errors.UnknownTransactionalId: "`raftlog transactions list --all` shows the existing transactional ids",
 }
 """Command-line hints by error class. Classes that are not listed keep their own hints, which do not mention
 Python.
 """
 _WORDS: Final = (
-    (re.compile(r"connects with transport='actor'"), "sets RAFTLOG_TRANSPORT=actor"),
+    (re.compile(r"connect with transport='actor'"), "set RAFTLOG_TRANSPORT=actor"),
     (
         re.compile(r"give user= and password=, or token="),
         "name the user with --user, and set RAFTLOG_PASSWORD or RAFTLOG_TOKEN",
@@ -58,7 +58,10 @@ def for_shell(error: BaseException) -> str:
         go_on = shell_command(
             "raftlog consume", error.topic, partition=error.partition, from_=error.next_offset
         )
-        hint = f"{go_on} continues after them; --skip-unreadable leaves out all such batches"
+        hint = (
+            f"run {go_on} to continue after these records, or pass --skip-unreadable to skip all "
+            "unreadable batches"
+        )
     # A hint that was given for this specific error is kept; only the class's default hint is replaced.
     elif "hint" not in error.details:
         hint = _ADVICE.get(type(error), hint)

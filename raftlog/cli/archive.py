@@ -37,7 +37,9 @@ if TYPE_CHECKING:
     from raftlog.archive.trial import Step
     from raftlog.client.admin.descriptions import TopicDescription
 
-app = typer.Typer(help="Look at archives: folders in object stores.", no_args_is_help=True)
+app = typer.Typer(
+    help="Check, inspect and restore from archives, which are folders in object stores.", no_args_is_help=True
+)
 
 
 @app.command("check")
@@ -62,7 +64,7 @@ def check(
     from raftlog.archive.open_bucket import open_bucket
 
     bucket = open_bucket(url)
-    with waiting_for(f"{bucket.url} to answer"):
+    with waiting_for(f"{bucket.url} to respond"):
         steps = asyncio.run(_steps(bucket))
     if as_json:
         print_json(steps)
@@ -99,7 +101,7 @@ def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: Json
     problems, line = list(archive_problems(described)), archive_line(described)
     if not as_json:
         if not url:
-            say(line or "this cluster has no archive: `raftlog start --archive URL` gives it one")
+            say(line or "this cluster has no archive: add one with `raftlog start --archive URL`")
         for problem in problems:
             say(str(problem))
     only_here = _find_only_here(url, described.cluster_id, topics) if url else []
@@ -123,7 +125,7 @@ def _find_only_here(url: str, cluster_id: str, topics: Sequence[TopicDescription
     from raftlog.archive.open_bucket import open_bucket
     from raftlog.archive.succession import OnlyHere, read_beginning
 
-    with waiting_for(f"{shown_address(url)} to answer"):
+    with waiting_for(f"{shown_address(url)} to respond"):
         ends = asyncio.run(read_beginning(open_bucket(url), cluster_id))
     found = []
     for topic in topics:
@@ -136,7 +138,7 @@ def _find_only_here(url: str, cluster_id: str, topics: Sequence[TopicDescription
 
 @app.command("cuts")
 def cuts(
-    url: Annotated[str, typer.Argument(envvar="RAFTLOG_ARCHIVE", metavar="URL", help="The archive.")],
+    url: Annotated[str, typer.Argument(envvar="RAFTLOG_ARCHIVE", metavar="URL", help="URL of the archive.")],
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
@@ -147,7 +149,7 @@ def cuts(
     from raftlog.archive.open_bucket import open_bucket
 
     bucket = open_bucket(f"{url.rstrip('/')}/{cluster}")
-    with waiting_for(f"{bucket.url} to answer"):
+    with waiting_for(f"{bucket.url} to respond"):
         found = asyncio.run(read_cuts(bucket))
     if not found:
         raise DataNotFound(f"there is no cluster in the archive {bucket.url}", path=bucket.url, hint="")
@@ -182,15 +184,22 @@ def restore(
         typer.Option(
             envvar="RAFTLOG_ARCHIVE",
             metavar="URL",
-            help="Where the cluster was saved; a cluster that runs says it itself.",
+            help="URL of the archive. If the cluster is still running, the default is its configured "
+            "archive.",
         ),
     ] = None,
     cluster: ClusterOption = "default",
     cut: Annotated[
         int | None,
-        typer.Option(min=1, metavar="NUMBER", help="Go on from this cut: `raftlog archive cuts` lists them."),
+        typer.Option(
+            min=1,
+            metavar="NUMBER",
+            help="Restore this cut (cluster snapshot). `raftlog archive cuts` lists the cuts.",
+        ),
     ] = None,
-    yes: Annotated[bool, typer.Option("--yes", help="Go on with what the archive has.")] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Perform the restore, instead of only describing it.")
+    ] = False,
 ) -> None:
     """Restore a cluster from its archive after most of its disks are permanently lost. The data on the
     remaining disks is set aside.
@@ -211,20 +220,20 @@ def restore(
         options = find_options(cluster)
     url = archive or dict(options.config or {}).get("archive")
     if url is None:
-        raise ConfigError("nobody says where the archive is", hint="name it with --archive URL")
+        raise ConfigError("the location of the archive is unknown", hint="specify it with --archive URL")
     bucket = open_bucket(f"{str(url).rstrip('/')}/{cluster}")
     with waiting_for(f"{bucket.url} to be read"):
         lines = asyncio.run(_describe(bucket, running_id, cut))
     for line in lines:
         say(line)
     if not yes:
-        say("Nothing was changed. Say --yes to go on.")
+        say("Nothing was changed. Pass --yes to proceed.")
         return
     if running_id:
         with contextlib.suppress(NotRunning):
             session(ctx).shutdown(cluster, True)
     session(ctx).start(msgspec.structs.replace(options, archive=url, take_over=True, cut=cut)).close()
-    say(f"cluster {cluster} runs")
+    say(f"cluster {cluster} is running")
 
 
 def _find_rest(ctx: typer.Context, cluster: str) -> str:
@@ -241,8 +250,9 @@ def _find_rest(ctx: typer.Context, cluster: str) -> str:
         return ""
     if described.metadata is not None and described.metadata.leader is not None:
         raise AlreadyRunning(
-            f"cluster {cluster!r} runs with a majority of its brokers, and goes on with their disks",
-            hint="`raftlog health` says what is wrong with it",
+            f"cannot restore cluster {cluster!r}: it is running with a majority of its brokers, whose "
+            "disks are still in use",
+            hint="run `raftlog health` to see what is wrong with it",
         )
     return described.cluster_id
 
@@ -261,12 +271,14 @@ async def _describe(bucket: Bucket, running_id: str, number: int | None) -> list
 
     newest = await newest_readable_cut(bucket, running_id)
     if newest is None or not newest.tails:
-        raise DataNotFound(f"{bucket.url} has nothing to go on from", path=bucket.url, hint="")
+        raise DataNotFound(
+            f"the archive {bucket.url} has no cluster snapshot that can be restored", path=bucket.url, hint=""
+        )
     if running_id and newest.cluster_id != running_id:
         raise taken(bucket, newest.cluster_id, f", and not {running_id}, which runs here")
     cut = await Takeover(bucket, "", newest, number).prepare(mends=False)
     what = "what" if cut.missing else "all that"
-    said = f"the archive has {what} was acknowledged until {cut.time}; what came later is lost"
+    said = f"the archive has {what} was acknowledged until {cut.time}; later writes are lost"
     return [said, *cut.missing]
 
 

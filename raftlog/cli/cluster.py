@@ -30,52 +30,65 @@ def start(
     cluster: ClusterOption = "default",
     brokers: Annotated[
         int | None,
-        typer.Option("--brokers", "-b", min=1, help="Brokers to start; else one per node, up to about 30."),
+        typer.Option(
+            "--brokers",
+            "-b",
+            min=1,
+            help="Number of brokers to start. Default: one per node, up to about 30.",
+        ),
     ] = None,
     data_dir: Annotated[
         Path | None,
         typer.Option(
             envvar="RAFTLOG_DATA_DIR",
-            help="Where brokers keep their data; what is there is recovered. $VARIABLES are each node's own. "
-            "Not given: where the cluster had its data last.",
+            help="Directory in which brokers store their data. Existing data is recovered. $VARIABLES "
+            "are expanded on each node. Default: the directory that the cluster used last.",
         ),
     ] = None,
     ephemeral: Annotated[
         bool, typer.Option("--ephemeral", help="Keep the data in a temporary directory.")
     ] = False,
     brokers_per_node: Annotated[
-        int, typer.Option("--brokers-per-node", min=1, help="For nodes with many cores.")
+        int,
+        typer.Option(
+            "--brokers-per-node", min=1, help="Brokers per node. Raise it for nodes with many cores."
+        ),
     ] = 1,
     replace_after: Annotated[
         float,
         span_option(
             "--replace-after",
             least_s=0,
-            help="A broker that is away for longer is replaced, if there are other nodes.",
+            help="Replace a broker that has been unreachable for this long, if another node is available.",
         ),
     ] = 30.0,
     new: Annotated[
         bool,
-        typer.Option("--new", help="Begin from nothing; refused where the cluster runs or has its data."),
+        typer.Option(
+            "--new", help="Start an empty cluster. Fails if the cluster is running or already has data."
+        ),
     ] = False,
     kafka_port: Annotated[
         int | None,
         typer.Option(
-            min=0, max=65535, help="Let Kafka clients connect, at this port of the nodes; 0: any free one."
+            min=0,
+            max=65535,
+            help="Accept Kafka clients on this port of each node. With 0, a free port is chosen.",
         ),
     ] = None,
     kafka_host: Annotated[
         str | None,
         typer.Option(
             metavar="ADDRESS",
-            help="Bind that port to this address, 0.0.0.0 for all; 127.0.0.1 if not given.",
+            help="Bind the Kafka port to this address; 0.0.0.0 means all interfaces. Default: 127.0.0.1.",
         ),
     ] = None,
     kafka_advertised: Annotated[
         str | None,
         typer.Option(
             metavar="HOST[:PORT]",
-            help="Where Kafka clients reach a broker if not there; {broker_id} stands for its id.",
+            help="Address to advertise to Kafka clients, if it differs from the bound one. {broker_id} "
+            "is replaced by the broker's id.",
         ),
     ] = None,
     archive: Annotated[
@@ -83,24 +96,30 @@ def start(
         typer.Option(
             envvar="RAFTLOG_ARCHIVE",
             metavar="URL",
-            help="Let older records go to this folder of an object store, such as s3://bucket/folder.",
+            help="Archive older records in this folder of an object store, such as s3://bucket/folder.",
         ),
     ] = None,
     take_over: Annotated[
         bool,
         typer.Option(
             "--take-over",
-            help="Go on from the archive although the cluster that used it was not shut down; or from the "
-            "disks although the archive is away.",
+            help="Restore from the archive even though the cluster that used it was not shut down, or "
+            "start from the disks even though the archive is unreachable.",
         ),
     ] = False,
     cut: Annotated[
         int | None,
-        typer.Option(min=1, metavar="NUMBER", help="Go on from this cut: `raftlog archive cuts` lists them."),
+        typer.Option(
+            min=1,
+            metavar="NUMBER",
+            help="Restore this cut (cluster snapshot). `raftlog archive cuts` lists the cuts.",
+        ),
     ] = None,
     move_archive: Annotated[
         str | None,
-        typer.Option(metavar="URL|none", help="Go on with another archive, such as a copy, or without one."),
+        typer.Option(
+            metavar="URL|none", help="Switch to another archive, such as a copy, or stop using an archive."
+        ),
     ] = None,
     tls: Annotated[
         str | None,
@@ -111,7 +130,7 @@ def start(
         typer.Option(
             "--config",
             metavar="KEY=VALUE",
-            help="A setting of the brokers, such as num_partitions=6. Repeatable.",
+            help="A broker setting, such as num_partitions=6. Repeatable.",
         ),
     ] = None,
 ) -> None:
@@ -121,7 +140,7 @@ def start(
     command attaches to it. The output says which of these happened, and where the data is.
     """
     if tls not in (None, "auto"):
-        raise ConfigError(f"--tls {tls}: there is only `--tls auto`")
+        raise ConfigError(f"--tls must be 'auto', got {tls}")
     settings = {
         "kafka_port": kafka_port,
         "kafka_host": kafka_host,
@@ -157,11 +176,11 @@ def start(
         from raftlog.client.admin.health import certificates
 
         for problem in certificates(described):
-            say(f"careful: {problem}")
+            say(f"warning: {problem}")
         if is_open_to_others(described) and log.describe_security().settings.login != "required":
             say(
-                "careful: whoever reaches the port for Kafka clients may read, write and delete everything: "
-                "`raftlog users add` and `raftlog security --login required` end that"
+                "warning: any client that can reach the Kafka port may read, write and delete everything: "
+                "restrict access with `raftlog users add` and `raftlog security --login required`"
             )
     finally:
         log.close()
@@ -185,7 +204,7 @@ def directory_of(named: Path) -> str:
 def shutdown(
     ctx: typer.Context,
     cluster: ClusterOption = "default",
-    force: Annotated[bool, typer.Option("--force", help="Even while clients are connected.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Shut down even if clients are connected.")] = False,
 ) -> None:
     """Stop a cluster's brokers. Unless the cluster is ephemeral, its data is kept for the next `raftlog
     start`.
@@ -193,21 +212,21 @@ def shutdown(
     data_dir = session.session(ctx).shutdown(cluster, force)
     console().print(f"cluster {cluster} is stopped")
     if data_dir is not None:
-        console().print(f"its data stay in {data_dir}", markup=False)
+        console().print(f"its data remains in {data_dir}", markup=False)
 
 
 def upgrade(ctx: typer.Context, cluster: ClusterOption = "default") -> None:
     """Enable the features of a new release once every broker runs it. This cannot be undone."""
     with connected(ctx, cluster) as log:
         level = log.upgrade()
-    console().print(f"cluster {cluster} runs at feature level {level}, the newest that every broker knows")
+    console().print(f"cluster {cluster} runs at feature level {level}, the newest that every broker supports")
 
 
 def drain(
     ctx: typer.Context,
     brokers: Annotated[list[int], typer.Argument(metavar="BROKER...", help="Ids of the brokers.")],
     cluster: ClusterOption = "default",
-    undo: Annotated[bool, typer.Option("--undo", help="Let them stay after all.")] = False,
+    undo: Annotated[bool, typer.Option("--undo", help="Stop draining these brokers and keep them.")] = False,
 ) -> None:
     """Move all leaders, and then all replicas, off brokers that you want to remove. `raftlog status` shows
     what they still hold.
@@ -216,10 +235,10 @@ def drain(
         log.drain(brokers, undo=undo)
         stuck = [] if undo else _stuck(log, brokers)
     if len(brokers) == 1:
-        told = "stays" if undo else "drains: it is empty when it holds 0 replicas"
+        told = "stays" if undo else "is draining: it is empty when it holds 0 replicas"
         console().print(f"broker {brokers[0]} {told}")
     else:
-        told = "stay" if undo else "drain: they are empty when they hold 0 replicas"
+        told = "stay" if undo else "are draining: they are empty when they hold 0 replicas"
         console().print(f"brokers {', '.join(map(str, brokers))} {told}")
     for problem in stuck:
         say(str(problem))

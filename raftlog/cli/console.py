@@ -19,12 +19,16 @@ def console(
     port: Annotated[
         int | None,
         typer.Option(
-            "--port", "-p", min=0, max=65535, help=f"Port on this machine; 0: any. [default: {PORT}]"
+            "--port",
+            "-p",
+            min=0,
+            max=65535,
+            help=f"Port on this machine; 0 picks a free one. [default: {PORT}]",
         ),
     ] = None,
     no_open: Annotated[bool, typer.Option("--no-open", help="Do not open the browser.")] = False,
     write: Annotated[
-        bool, typer.Option("--write", help="Let the page change things: topics, records, tasks, users.")
+        bool, typer.Option("--write", help="Allow the console to change topics, records, tasks and users.")
     ] = False,
 ) -> None:
     """Show topics, records, groups and brokers in the browser, until Ctrl-C."""
@@ -40,7 +44,7 @@ def console(
             served = raftlog.console(log, 0, write=write)
         with served:
             write_out(f"{served.url}\n".encode())
-            say("Ctrl-C ends the console")
+            say("press Ctrl-C to stop the console")
             if not no_open:
                 served.open_browser()
             served.wait()

@@ -70,7 +70,8 @@ def consume(
             "--from",
             "-o",
             metavar="WHERE",
-            help=f"start, end, an offset, -N (the last N of each partition), {TIMES_HELP}.",
+            help="Where to start: start, end, an offset, -N (the last N records of each partition), "
+            f"{TIMES_HELP}.",
         ),
     ] = "start",
     group: Annotated[
@@ -80,11 +81,12 @@ def consume(
             "-g",
             metavar="GROUP",
             autocompletion=complete_group,
-            help="Read as a member of this group, from where it has committed, and commit what was printed.",
+            help="Read as a member of this group: start at its committed offsets, and commit the printed "
+            "records.",
         ),
     ] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for more at the end.")] = False,
-    count: Annotated[int | None, typer.Option("-n", "--count", min=0, help="End after N records.")] = None,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep waiting for new records.")] = False,
+    count: Annotated[int | None, typer.Option("-n", "--count", min=0, help="Stop after N records.")] = None,
     partition: Annotated[
         list[Places] | None,
         typer.Option("--partition", "-p", parser=parse_places, metavar="PLACE", help=PLACES_HELP),
@@ -99,40 +101,41 @@ def consume(
             "--search",
             "-s",
             metavar="TEXT",
-            help="Only records with this in their key or value. Text in lower case is also found in upper "
-            "case; bytes are written as for --key.",
+            help="Only records whose key or value contains this text. Lower-case text also matches upper "
+            "case. Bytes are written as for --key.",
         ),
     ] = None,
     format_: Annotated[
         str | None,
         typer.Option("--format", "-F", metavar="TEMPLATE", help=f"How to print a record: {FIELDS_HELP}."),
     ] = None,
-    json: Annotated[bool, typer.Option("--json", "-J", help="One JSON object a line.")] = False,
+    json: Annotated[bool, typer.Option("--json", "-J", help="Print one JSON object per line.")] = False,
     raw: Annotated[
-        bool, typer.Option("--raw", help="The bare bytes of the values, with nothing between.")
+        bool, typer.Option("--raw", help="Print only the bytes of the values, without separators.")
     ] = False,
     skip_unreadable: Annotated[
         bool,
-        typer.Option(
-            "--skip-unreadable", help="Go on behind batches that cannot be read; stderr names them."
-        ),
+        typer.Option("--skip-unreadable", help="Skip unreadable batches, and report them on stderr."),
     ] = False,
 ) -> None:
     """Print a topic's records up to its current end. With --follow, keep printing new records as they
     arrive.
     """
     if sum((format_ is not None, json, raw)) > 1:
-        raise typer.BadParameter("--format, --json and --raw exclude each other")
+        raise typer.BadParameter("--format, --json and --raw are mutually exclusive")
     output = Output(_formatter(format_, json, raw), count)
     if group is not None:
         source = ctx.get_parameter_source("start")
         if partition or (source is not None and source.name != "DEFAULT"):
             raise typer.BadParameter(
-                "--group excludes --from and --partition: a member reads its share of the partitions from "
-                "where the group has committed, which `raftlog groups reset` changes"
+                "--group cannot be used with --from or --partition: a member reads its assigned "
+                "partitions from the group's committed offsets, which you can change with `raftlog groups "
+                "reset`"
             )
         if key is not None or search is not None:
-            raise typer.BadParameter("--group excludes --key and --search: it commits what was printed")
+            raise typer.BadParameter(
+                "--group cannot be used with --key or --search, because it commits only printed records"
+            )
         with connected(ctx, cluster) as log:
             _doubt_group(log, group)
             _consume_in_group(log, topic, group, output, follow, skip_unreadable)
@@ -140,7 +143,7 @@ def consume(
     selection = Selection(partition or [], make_filter(key, search))
     position = parse_start(start, now_ms=time.time_ns() // 1_000_000)
     if position.where is Where.TIME:
-        typer.echo(f"from {say_time(position.number)} on", err=True)
+        typer.echo(f"starting at {say_time(position.number)}", err=True)
     with connected(ctx, cluster) as log, _consumer(log, topic, list(selection.places)) as consumer:
         if position.where is Where.OFFSET:
             _doubt_offset(log, topic, position.number)
@@ -159,7 +162,10 @@ def _doubt_offset(log: Log, topic: str, offset: int) -> None:
     """
     end = max(each.committed for each in log.describe_topic(topic).partitions)
     if offset > end:
-        say(f"warning: --from {offset} is an offset, and no partition is beyond {end}; a time is @MS or 2h")
+        say(
+            f"warning: --from {offset} is an offset, but no partition extends beyond {end}; "
+            "write a time as @MS or 2h"
+        )
 
 
 def _doubt_group(log: Log, group: str) -> None:
@@ -167,7 +173,7 @@ def _doubt_group(log: Log, group: str) -> None:
     with contextlib.suppress(RaftlogError):  # If the error matters, consuming will raise it again.
         known = log.groups()
         if group not in known and (remark := did_you_mean(group, known)):
-            say(f"warning: group {group!r} is created{remark}")
+            say(f"warning: creating group {group!r}{remark}")
 
 
 def _consume_in_group(
@@ -190,7 +196,10 @@ def _consume_in_group(
         try:
             consumer.commit(printed)
         except StaleMember:
-            say(f"group {group} has given partitions to another member, which may print some records again")
+            say(
+                f"group {group} has reassigned partitions to another member, which may print some "
+                "records again"
+            )
         printed.clear()
 
     # Print and commit the buffered records first, because the next owner starts at the committed offsets.
@@ -200,7 +209,11 @@ def _consume_in_group(
 
     def loss() -> str:
         is_behind = printed or output.last or is_cut_off
-        return f"group {group} may get the last records again: they are not committed" if is_behind else ""
+        return (
+            f"group {group} may receive the last records again, because they were not committed"
+            if is_behind
+            else ""
+        )
 
     with at_stake(loss), log.consumer(topic, group=group, on_revoked=give_up) as consumer:
         read = partial(_follow, consumer) if follow else partial(_to_end, consumer, chunk)
@@ -246,7 +259,8 @@ def parse_start(text: str, now_ms: int) -> Start:
     moment = parse_time(text, now_ms)
     if moment is None:
         raise ConfigError(
-            f"--from {text!r} is not start, end, an offset, -N, a date and time, @MS, or a time ago (30m)"
+            "--from must be start, end, an offset, -N, a date and time, @MS, or a time ago (30m), got "
+            f"{text!r}"
         )
     return Start(Where.TIME, moment)
 
@@ -338,7 +352,7 @@ def _past_unreadable(
         except CorruptBatch as error:
             if "next_offset" not in error.details:
                 raise
-            tell(f"left out: {error.message}")
+            tell(f"skipped: {error.message}")
             consumer.seek((error.topic, error.partition), error.next_offset)
         else:
             return

@@ -85,8 +85,10 @@ class Rows:
                 continue
             if len(cells) < len(names) or any(map(str.strip, cells[len(names) :])):
                 raise BadLine(
-                    f"the row up to line {number} has {len(cells)} cells, and the header {len(names)}",
-                    hint="a cell with the separator in it needs quotes; --separator names another one",
+                    f"the row that ends at line {number} has {len(cells)} cells, but the header has "
+                    f"{len(names)}",
+                    hint="quote cells that contain the separator, or choose another separator with "
+                    "--separator",
                 )
             key, time = (None if place is None else cells[place] for place in places)
             yield Line(
@@ -120,8 +122,8 @@ def _numbered(reader: Iterator[list[str]], before: int) -> Iterator[tuple[int, l
         except csv.Error as error:
             number = before + getattr(reader, "line_num", 0)
             raise BadLine(
-                f"line {number} is no row of a table: {error}",
-                hint='quotes within quotes are doubled: "a ""b"" c"',
+                f"line {number} is not a valid CSV row: {error}",
+                hint='double any quotes inside a quoted cell: "a ""b"" c"',
             ) from None
         yield before + getattr(reader, "line_num", 0), cells
 
@@ -148,7 +150,7 @@ def _find_separator(lines: Sequence[str]) -> str:
     likely = [separator for separator, (count, _) in found.items() if count == best]
     if len(likely) > 1:
         names = [name for name, separator in SEPARATORS.items() if separator in likely]
-        raise ConfigError(f"the cells may be separated by {' or '.join(names)}: say which, with --separator")
+        raise ConfigError(f"the separator could be {' or '.join(names)}: choose one with --separator")
     return likely[0]
 
 
@@ -168,8 +170,9 @@ def _find_header(rows: Sequence[tuple[int, Sequence[str]]]) -> int | None:
         if count and (count >= least or not cells[0].strip()):
             if widest <= 2 and filled[at + 1 : at + 2] == [0] and any(filled[at + 1 :]):
                 raise BadLine(
-                    f"line {number} may be a title or name the columns, because an empty one comes next",
-                    hint="leave out the title or the empty line",
+                    f"cannot tell whether line {number} is a title or the header, because an empty line "
+                    "follows it",
+                    hint="remove the title or the empty line",
                 )
             return at
     return None
@@ -179,14 +182,14 @@ def _check_names(names: Sequence[str], number: int) -> None:
     for at, name in enumerate(names, 1):
         if not name:
             raise BadLine(
-                f"line {number}, the header, has no name for column {at}",
-                hint="name it; pandas leaves the index out with to_csv(index=False)",
+                f"the header (line {number}) has no name for column {at}",
+                hint="name the column; in pandas, omit the index with to_csv(index=False)",
             )
     if re.fullmatch(r"[-+]?[\d.,]+", names[0]):
-        raise BadLine(f"line {number} begins with a number, and the first row has to name the columns")
+        raise BadLine(f"line {number} begins with a number, but the first row must contain the column names")
     twice = [name for name, count in Counter(names).items() if count > 1]
     if twice:
-        raise BadLine(f"line {number}, the header, has two columns {twice[0]!r}")
+        raise BadLine(f"the header (line {number}) has two columns named {twice[0]!r}")
 
 
 def _column(names: Sequence[str], wanted: str) -> int:
@@ -194,7 +197,7 @@ def _column(names: Sequence[str], wanted: str) -> int:
         return names.index(wanted)
     alike = [at for at, name in enumerate(names) if name.casefold() == wanted.casefold()]
     if len(alike) != 1:
-        raise ConfigError(f"there is no column {wanted!r}; there are {', '.join(map(repr, names))}")
+        raise ConfigError(f"there is no column {wanted!r}; the columns are {', '.join(map(repr, names))}")
     return alike[0]
 
 

@@ -18,12 +18,15 @@ from raftlog.cli.times import say_time
 if TYPE_CHECKING:
     from raftlog.client.queue.dead_letter_admin import LetterOutcome
 
-app = typer.Typer(help="List, show, retry and remove tasks that have failed for good.", no_args_is_help=True)
+app = typer.Typer(
+    help="List, show, retry and remove tasks that have failed permanently.", no_args_is_help=True
+)
 
 LettersArgument = Annotated[
-    list[str] | None, typer.Argument(metavar="[LETTER]...", help="Their ids, as the list has them: 0:12.")
+    list[str] | None,
+    typer.Argument(metavar="[LETTER]...", help="Ids of dead letters, as listed (for example 0:12)."),
 ]
-AllOption = Annotated[bool, typer.Option("--all", help="All that are dead now.")]
+AllOption = Annotated[bool, typer.Option("--all", help="Select all current dead letters.")]
 
 
 @app.command("list")
@@ -64,7 +67,9 @@ def list_letters(
 def show(
     ctx: typer.Context,
     topic: TopicArgument,
-    letter: Annotated[str, typer.Argument(metavar="LETTER", help="Its id, as the list has it: 0:12.")],
+    letter: Annotated[
+        str, typer.Argument(metavar="LETTER", help="Id of the dead letter, as listed (for example 0:12).")
+    ],
     source: FromOption = None,
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
@@ -103,7 +108,7 @@ def retry(
     chosen = _chosen(letters, every)
     with connected(ctx, cluster) as log:
         outcomes = log.retry_dead_letters(topic, chosen, source=source)
-    _print_outcomes(outcomes, f"are tasks of {topic} again" if every else None, as_json)
+    _print_outcomes(outcomes, f"were put back into {topic}" if every else None, as_json)
 
 
 @app.command()
@@ -125,12 +130,12 @@ def remove(
         typer.confirm(f"Remove all dead letters of queue {topic}?", abort=True, err=True)
     with connected(ctx, cluster) as log:
         outcomes = log.remove_dead_letters(topic, chosen, source=source)
-    _print_outcomes(outcomes, "are removed" if every else None, as_json)
+    _print_outcomes(outcomes, "were removed" if every else None, as_json)
 
 
 def _chosen(letters: list[str] | None, every: bool) -> Literal["all"] | list[str]:
     if bool(letters) == every:
-        raise typer.BadParameter("name dead letters, or give --all")
+        raise typer.BadParameter("specify either dead letter ids or --all, but not both")
     return letters or "all"
 
 
@@ -143,6 +148,6 @@ def _print_outcomes(outcomes: Sequence[LetterOutcome], summary: str | None, as_j
         console().print(f"{len(done)} dead letters {summary}", markup=False)
     else:
         for each in done:
-            now = "removed" if each.task is None else f"task {each.task} now"
+            now = "removed" if each.task is None else f"now task {each.task}"
             console().print(f"dead letter {each.letter} is {now}", markup=False)
     say_refusals(outcomes)

@@ -10,9 +10,9 @@ import typer
 from raftlog.cli.session import say, write_out
 from raftlog.telemetry.visible import visible
 
-LimitOption = Annotated[int, typer.Option("--limit", "-n", metavar="N", min=1, help="At most so many.")]
+LimitOption = Annotated[int, typer.Option("--limit", "-n", metavar="N", min=1, help="List at most N items.")]
 AfterOption = Annotated[
-    str | None, typer.Option("--after", metavar="ID", help="Go on behind this one of an earlier list.")
+    str | None, typer.Option("--after", metavar="ID", help="Continue an earlier listing after this id.")
 ]
 
 _PREVIEW_CHARS: Final = 60
@@ -26,7 +26,7 @@ def preview(given: bytes | str | None) -> str:
 
 def say_more(last_id: str) -> None:
     """Tell the user that the list was truncated, and how to see the rest."""
-    say(f"there are more: raise --limit, or go on with --after and the last id, {last_id}")
+    say(f"there are more: raise --limit, or continue with --after and the last id, {last_id}")
 
 
 def print_details(

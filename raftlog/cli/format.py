@@ -34,8 +34,8 @@ _FIELDS: Final[dict[str, Callable[[Any], bytes]]] = {
     "%": lambda record: b"%",
 }
 FIELDS_HELP: Final = (
-    "%t topic, %p partition, %o offset, %T timestamp in ms, %D date and time (-: none), %k key, %v value, "
-    "%K and %V their lengths (-1: none), %h headers, %% a percent sign; \\n, \\t, \\r, \\0, \\xHH"
+    "%t topic, %p partition, %o offset, %T timestamp in ms, %D date and time (- if unset), %k key, %v "
+    "value, %K and %V their lengths (-1 if null), %h headers, %% a percent sign; \\n, \\t, \\r, \\0, \\xHH"
 )
 _ESCAPES: Final = {"n": "\n", "t": "\t", "r": "\r", "0": "\0", "\\": "\\"}
 _TOKEN: Final = re.compile(r"%(.?)|\\(x[0-9a-fA-F]{2}|.?)|([^%\\]+)", re.DOTALL)

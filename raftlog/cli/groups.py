@@ -140,7 +140,7 @@ def delete(
     ctx: typer.Context,
     group: GroupArgument,
     cluster: ClusterOption = "default",
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a group and its committed offsets. The group must have no members."""
     with connected(ctx, cluster) as log:
@@ -163,21 +163,21 @@ def reset(
         typer.Option(
             "--to",
             metavar="earliest|latest|TIME|OFFSET",
-            help="Where to go on: the first record there is, the end, an offset of each partition in "
-            f"--partition, or the first record of a time: {TIMES_HELP}.",
+            help="The new position: the earliest record, the end, an offset (for each partition in "
+            f"--partition), or the first record at or after a time. A time is {TIMES_HELP}.",
         ),
     ],
     cluster: ClusterOption = "default",
     partitions: Annotated[
         list[int] | None,
-        typer.Option("--partition", "-p", min=0, help="With an offset: of this partition. Repeatable."),
+        typer.Option("--partition", "-p", min=0, help="Partition to which the offset applies. Repeatable."),
     ] = None,
     create: Annotated[
         bool | None,
         typer.Option(
             "--create/--no-create",
-            help="Whether to create the group if there is none. Without either, a terminal is asked, and a "
-            "script creates it with a warning.",
+            help="Whether to create the group if it does not exist. By default, the command asks on a "
+            "terminal, and otherwise creates the group with a warning.",
         ),
     ] = None,
     as_json: JsonOption = False,
@@ -185,7 +185,7 @@ def reset(
     """Change a group's committed offsets for a topic. The group must have no members."""
     target = _target(to, topic, partitions)
     if isinstance(target, int):
-        typer.echo(f"to the first records from {say_time(target)} on", err=True)
+        typer.echo(f"resetting to the first records at or after {say_time(target)}", err=True)
     with connected(ctx, cluster) as log:
         try:
             found = log.reset_offsets(group, topic, target, create=bool(create))
@@ -196,7 +196,10 @@ def reset(
             if _is_at_terminal():
                 typer.confirm("Create it?", abort=True, err=True)
             else:
-                say("it is created: --create says that this is meant, and --no-create refuses")
+                say(
+                    "creating the group: pass --create to silence this warning, or --no-create to fail "
+                    "instead"
+                )
             found = log.reset_offsets(group, topic, target, create=True)
     if as_json:
         print_json(
@@ -217,10 +220,10 @@ def _target(text: str, topic: str, partitions: list[int] | None) -> ResetTo:
     check_number(text, "--to")
     if text.isdecimal():
         if not partitions:
-            raise ConfigError(f"--to {text} is an offset: name its partition with --partition")
+            raise ConfigError(f"--to {text} is an offset, so specify its partition with --partition")
         return {(topic, each): int(text) for each in partitions}
     if partitions:
-        raise ConfigError(f"--partition needs an offset in --to, not {text!r}")
+        raise ConfigError(f"--partition requires an offset in --to, got {text!r}")
     if text in ("earliest", "start", "beginning"):
         return "earliest"
     if text in ("latest", "end"):
@@ -228,6 +231,7 @@ def _target(text: str, topic: str, partitions: list[int] | None) -> ResetTo:
     moment = parse_time(text, now_ms=time.time_ns() // 1_000_000)
     if moment is None:
         raise ConfigError(
-            f"--to {text!r} is not earliest, latest, an offset or a time", hint=f"a time is {TIMES_HELP}"
+            f"--to must be earliest, latest, an offset or a time, got {text!r}",
+            hint=f"a time is {TIMES_HELP}",
         )
     return moment

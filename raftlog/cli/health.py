@@ -13,7 +13,7 @@ from raftlog.errors import NotRunning
 if TYPE_CHECKING:
     from raftlog.client.admin.health import Health
 
-ANSWERS: Final = "all brokers to answer"
+ANSWERS: Final = "all brokers to respond"
 FAILING: Final = 3
 ATTENTION: Final = 4
 """The exit code of ``raftlog health`` when the cluster works but needs attention."""
@@ -49,18 +49,19 @@ def health(
     ctx: typer.Context,
     cluster: ClusterOption = "default",
     lag_max: Annotated[
-        int, typer.Option("--lag", min=0, metavar="RECORDS", help="How far a group may be behind.")
+        int, typer.Option("--lag", min=0, metavar="RECORDS", help="The largest acceptable lag of a group.")
     ] = 100_000,
     probe: Annotated[
         bool,
-        typer.Option("--probe", help="End with 3 only; what still works, well or not, is 0."),
+        typer.Option("--probe", help="Exit with 0 instead of 4 if the cluster works but needs attention."),
     ] = False,
     ready: Annotated[
         bool,
         typer.Option(
             "--ready",
-            help="Ask only whether the brokers of this machine run and are in sync, so that another machine "
-            "may go: 0 if so, or if no cluster was started, and 4 if not. For a readiness probe.",
+            help="For readiness probes: check only whether this machine's brokers are running and in "
+            "sync, so that another machine can be stopped. Exit with 0 if they are or if no cluster "
+            "was started, and with 4 otherwise.",
         ),
     ] = False,
     as_json: JsonOption = False,
@@ -75,7 +76,7 @@ def health(
 
     if ready:
         if probe:
-            raise typer.BadParameter("--ready and --probe: say one of them")
+            raise typer.BadParameter("--ready and --probe are mutually exclusive")
         _say_whether_ready(ctx, cluster, as_json)
         return
     with connected(ctx, cluster, explain=False) as log:

@@ -86,7 +86,7 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
     """
     if text.lstrip().startswith(b"["):  # Check before decoding, because the list may end on a later line.
         raise BadLine(
-            f"line {number} begins a list, and each record has to be an object of its own",
+            f"line {number} begins a list, but each record must be a separate object",
             hint="convert it: jq -c '.[]' FILE",
         )
     try:
@@ -104,24 +104,25 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
             known = [*_Record.__struct_fields__, *_NAMES]
             close = difflib.get_close_matches(name.lower(), known, n=1)
             raise BadLine(
-                f"line {number} has {name!r}, which no record has",
+                f"line {number} has the unknown field {name!r}",
                 hint=f"did you mean {close[0]!r}?"
                 if close
-                else "a record has value, key, headers, timestamp_ms "
-                "and partition; what else there is belongs into its value, as by `jq -c '{value: tojson}'`. "
-                "--jsonl in the place of --json takes each line as a value",
+                else "the fields of a record are value, key, headers, timestamp_ms and partition; move "
+                "other data into the value, for example with `jq -c '{value: tojson}'`, or use "
+                "--jsonl instead of --json to send each line as a value",
             )
         if name == "timestamp" and isinstance(value, int) and 10**9 <= value < 10**10:
             raise BadLine(
                 f"line {number}: timestamp {value} may be in seconds or milliseconds",
-                hint=f'write "{value}", as text, for seconds; call it timestamp_ms for milliseconds',
+                hint=f'for seconds, write it as the string "{value}"; for milliseconds, name the field '
+                "timestamp_ms",
             )
         if ours in fields:
             raise BadLine(f"line {number} has {ours!r} twice, the second time as {name!r}")
         fields[ours] = value
     if "value" not in fields:
         raise BadLine(
-            f"line {number} has no value", hint='write "" for an empty one, and null to delete the key'
+            f"line {number} has no value", hint='write "" for an empty value, or null to delete the key'
         )
     try:
         fields["headers"] = _headers(fields.get("headers") or [])
@@ -147,13 +148,13 @@ def _headers(given: Any) -> list[tuple[str, Any]]:
             return [(name, value) for name, value in given]
         if all(isinstance(each, str | None) for each in given) and len(given) % 2 == 0:
             return list(zip(given[::2], given[1::2], strict=True))
-    raise ValueError('its headers are no list of ["name", "value"]')
+    raise ValueError('headers must be a list of ["name", "value"] pairs')
 
 
 def _no_record(number: int, error: Exception) -> BadLine:
     return BadLine(
-        f"line {number} is not a record as `raftlog consume --json` writes it: {error}",
-        hint='keys and values are text, null, or {"base64": "…"}',
+        f"line {number} is not a record in the format of `raftlog consume --json`: {error}",
+        hint='keys and values must be strings, null, or {"base64": "…"}',
     )
 
 

@@ -11,9 +11,9 @@ import msgspec
 from raftlog.cli.lines import BadLine, Line, parse_moment
 
 _NO_JSON: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-_ITEMS: Final = "jq -c '.[]' FILE puts each item of a list on one line"
-_ONE_A_LINE: Final = f"{_ITEMS}, and jq -c . FILE each value"
-_IS_LIST: Final = f"warning: line 1 is a list, and becomes one record; {_ITEMS}"
+_ITEMS: Final = "jq -c '.[]' FILE puts each item of a list on its own line"
+_ONE_A_LINE: Final = f"{_ITEMS}, and jq -c . FILE does the same for each value"
+_IS_LIST: Final = f"warning: line 1 is a list, which becomes a single record; {_ITEMS}"
 _LIST_OF_OBJECTS: Final = re.compile(rb"\[\s*\{")
 _ANY: Final = msgspec.json.Decoder(msgspec.Raw)
 _FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
@@ -42,7 +42,7 @@ def json_values(
         try:
             _ANY.decode(value.decode())
         except _NO_JSON as error:
-            raise BadLine(f"line {number} is no JSON value: {error}", hint=_ONE_A_LINE) from None
+            raise BadLine(f"line {number} is not valid JSON: {error}", hint=_ONE_A_LINE) from None
         if key is None and time is None:
             if number == 1 and _LIST_OF_OBJECTS.match(value):
                 warn(_IS_LIST)
@@ -64,10 +64,10 @@ def _text(fields: dict[str, msgspec.Raw], name: str) -> str | None:
         ValueError: The field is missing, or is a list or an object.
     """
     if name not in fields:
-        raise ValueError(f"it has no field {name!r}, but {list(fields)[:10]}")
+        raise ValueError(f"the object has no field {name!r}; its fields are {list(fields)[:10]}")
     written = bytes(fields[name])
     if written.startswith((b"{", b"[")):
-        raise ValueError(f"its field {name!r} is neither a text nor a number")
+        raise ValueError(f"field {name!r} must be a string or a number, not a list or an object")
     if written.startswith(b'"'):
         return msgspec.json.decode(written, type=str)
     return None if written == b"null" else written.decode()
@@ -81,11 +81,17 @@ def warn_of_json(lines: Iterable[Line], key: str | None, warn: Callable[[str], N
     for first in rest:
         value = (first.value or b"").strip()
         if value in (b"[", b"{") or value.startswith(b"```"):
-            warn(f"warning: each line becomes a record, also {value[:3].decode()!r}; --jsonl takes JSON only")
+            warn(
+                f"warning: each line becomes a record, including {value[:3].decode()!r}; use --jsonl to "
+                "accept only JSON"
+            )
         elif _LIST_OF_OBJECTS.match(value):
             warn(_IS_LIST)
         elif key is not None and _has_field(value, key):
-            warn(f"warning: every record gets the key {key!r}; with --jsonl its field {key!r} is the key")
+            warn(
+                f"warning: every record gets the literal key {key!r}; pass --jsonl to use the field "
+                f"{key!r} as the key"
+            )
         yield first
         break
     yield from rest

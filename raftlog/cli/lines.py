@@ -52,8 +52,8 @@ def parse_moment(text: str) -> int:
         moment = datetime.fromisoformat(text[:10].replace("/", "-") + text[10:])
     except ValueError:
         raise ValueError(
-            f"{text!r} is no time: write it as 2024-05-31 or 2024-05-31 09:00+02:00, or as the seconds or "
-            "milliseconds since 1970, in 10 or 13 digits"
+            f"{text!r} is not a valid time: write it as 2024-05-31 or 2024-05-31 09:00+02:00, or as the "
+            "seconds or milliseconds since 1970, in 10 or 13 digits"
         ) from None
     if moment.tzinfo is None:
         moment = moment.replace(tzinfo=UTC)
@@ -103,12 +103,12 @@ class TextLines:
                 line = line.removeprefix(_UTF8_MARK)
                 if not line.endswith(b"\n") and b"\r" in line.rstrip(b"\r") and b"\0" not in line:
                     raise BadLine(  # The input is ambiguous: it could also be one record that contains \r.
-                        "the lines end with a carriage return alone, and no line feed",
+                        "the lines end with a carriage return only, but must end with a line feed",
                         hint="convert them: tr '\\r' '\\n' < FILE",
                     )
                 is_windows = line.endswith(b"\r\n")
             if len(line) >= LINE_MAX_BYTES:
-                raise BadLine(f"line {self.number} is longer than any record can be ({LINE_MAX_BYTES} bytes)")
+                raise BadLine(f"line {self.number} exceeds the maximum line length ({LINE_MAX_BYTES} bytes)")
             yield line[:-2] + b"\n" if is_windows and line.endswith(b"\r\n") else line
 
 
@@ -131,7 +131,7 @@ def _check_encoding(first: bytes) -> None:
     zeros = [not any(text[start::2]) and all(text[1 - start :: 2]) for start in (0, 1)]
     if first.startswith(_UTF16_MARKS) or (len(text) >= 6 and any(zeros)):
         raise BadLine(
-            "the input is UTF-16, and has to be UTF-8", hint="convert it: iconv -f UTF-16 -t UTF-8 FILE"
+            "the input is UTF-16, but must be UTF-8", hint="convert it: iconv -f UTF-16 -t UTF-8 FILE"
         )
 
 
@@ -158,6 +158,7 @@ def split_lines(lines: Iterable[bytes], separator: bytes | None) -> Iterator[Lin
         if empty or not found:
             shown = "" if empty else text[:_SHOWN].decode(errors="backslashreplace")
             raise MissingSeparator(
-                f"line {empty or number} has no {separator.decode(errors='backslashreplace')!r}: {shown!r}"
+                f"line {empty or number} has no key separator "
+                f"{separator.decode(errors='backslashreplace')!r}: {shown!r}"
             )
         yield Line(key, value)

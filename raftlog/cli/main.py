@@ -160,7 +160,7 @@ def _root(
         typer.Option(
             metavar="NAME",
             envvar="RAFTLOG_USER",
-            help="Log in as this user. The password is in RAFTLOG_PASSWORD, or asked for.",
+            help="Log in as this user. The password is read from RAFTLOG_PASSWORD, or prompted for.",
         ),
     ] = None,
 ) -> None:
@@ -186,7 +186,7 @@ def main() -> None:
         if os.environ.get("RAFTLOG_LOG_LEVEL", "").lower() == "debug":
             raise
         print_error(error)
-        typer.echo("this is a bug in raftlog; RAFTLOG_LOG_LEVEL=debug shows where", err=True)
+        typer.echo("this is a bug in raftlog; set RAFTLOG_LOG_LEVEL=debug to see the traceback", err=True)
         sys.exit(1)
 
 

@@ -9,7 +9,7 @@ import typer
 
 from raftlog.cli.session import write_out
 
-QuietOption = Annotated[bool, typer.Option("--quiet", "-q", help="Names only, one a line.")]
+QuietOption = Annotated[bool, typer.Option("--quiet", "-q", help="Print only the names, one per line.")]
 
 
 def print_names(names: Iterable[str]) -> None:

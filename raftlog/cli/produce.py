@@ -62,12 +62,13 @@ def produce(
         typer.Option(
             "--key",
             "-k",
-            help="The same key for every record; with --csv or --jsonl the column or field with the keys.",
+            help="Use this key for every record. With --csv or --jsonl, the column or field that holds "
+            "the keys.",
         ),
     ] = None,
     partition: Annotated[
         int | None,
-        typer.Option("--partition", "-p", min=0, help="The partition to write to; by key if not given."),
+        typer.Option("--partition", "-p", min=0, help="The partition to write to. Default: chosen by key."),
     ] = None,
     header: Annotated[
         list[str] | None, typer.Option("--header", "-H", metavar="NAME=VALUE", help="A header. Repeatable.")
@@ -77,40 +78,48 @@ def produce(
         typer.Option(
             "--json",
             "-J",
-            help="Each line is a record as `consume --json`, kcat or rpk write it: with key, headers, time "
-            "and, unless --partition or --by-key says otherwise, partition. The topic is TOPIC.",
+            help="Each line is a record in the format of `consume --json`, kcat or rpk. Its key, headers "
+            "and timestamp are kept, and so is its partition unless you pass --partition or "
+            "--by-key. All records go to TOPIC.",
         ),
     ] = False,
     jsonl: Annotated[
-        bool, typer.Option("--jsonl", help="Each line is a record's value, and is checked to be JSON.")
+        bool, typer.Option("--jsonl", help="Each line is a record's value, and must be valid JSON.")
     ] = False,
     csv: Annotated[
         bool,
         typer.Option(
             "--csv",
-            help="The input is a table whose first row names the columns. Each row becomes a JSON object; "
-            "cells stay text.",
+            help="The input is CSV with a header row. Each row becomes a JSON object whose values are "
+            "strings.",
         ),
     ] = False,
     time: Annotated[
         str | None,
-        typer.Option("--time", metavar="COLUMN", help="With --csv or --jsonl: the records' times."),
+        typer.Option(
+            "--time",
+            metavar="COLUMN",
+            help="With --csv or --jsonl: the column or field that holds the timestamps.",
+        ),
     ] = None,
     separator_name: Annotated[
         str | None,
         typer.Option(
             "--separator",
             metavar="NAME",
-            help=f"With --csv: what is between two cells, {', '.join(SEPARATORS)}; found if not given.",
+            help=f"With --csv: the cell separator ({', '.join(SEPARATORS)}). Default: detected.",
         ),
     ] = None,
     by_key: Annotated[
-        bool, typer.Option("--by-key", help="With --json: choose partitions anew, by key.")
+        bool,
+        typer.Option("--by-key", help="With --json: ignore the records' partitions, and partition by key."),
     ] = False,
     compression: Annotated[
-        Literal["none", "lz4", "zstd"], typer.Option("--compression", "-z", help="Codec of batches.")
+        Literal["none", "lz4", "zstd"], typer.Option("--compression", "-z", help="Compression codec.")
     ] = "lz4",
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Do not say how many were written.")] = False,
+    quiet: Annotated[
+        bool, typer.Option("--quiet", "-q", help="Do not print the number of records written.")
+    ] = False,
 ) -> None:
     """Write each line of stdin as a record, and wait until a majority of replicas has acknowledged all of
     them.
@@ -120,21 +129,24 @@ def produce(
     a file, the partition numbers in --json records are checked before anything is written.
     """
     if key is not None and key_separator is not None:
-        raise typer.BadParameter("--key and --key-separator exclude each other")
+        raise typer.BadParameter("--key and --key-separator are mutually exclusive")
     if key_separator == "":
-        raise typer.BadParameter("--key-separator is empty")
+        raise typer.BadParameter("--key-separator must not be empty")
     if json and (key is not None or key_separator is not None or header):
-        raise typer.BadParameter("--json has keys and headers of its own")
+        raise typer.BadParameter(
+            "--json cannot be used with --key, --key-separator or --header, because JSON records have "
+            "their own keys and headers"
+        )
     if csv and (json or key_separator is not None):
-        raise typer.BadParameter("--csv excludes --json and --key-separator")
+        raise typer.BadParameter("--csv cannot be used with --json or --key-separator")
     if jsonl and (csv or json or key_separator is not None):
-        raise typer.BadParameter("--jsonl excludes --csv, --json and --key-separator")
+        raise typer.BadParameter("--jsonl cannot be used with --csv, --json or --key-separator")
     if not csv and ((time is not None and not jsonl) or separator_name is not None):
-        raise typer.BadParameter("--time and --separator go with --csv, and --time with --jsonl too")
+        raise typer.BadParameter("--separator requires --csv, and --time requires --csv or --jsonl")
     if separator_name is not None and separator_name not in SEPARATORS:
-        raise typer.BadParameter(f"--separator is one of {', '.join(SEPARATORS)}")
+        raise typer.BadParameter(f"--separator must be one of {', '.join(SEPARATORS)}")
     if by_key and (not json or partition is not None):
-        raise typer.BadParameter("--by-key goes with --json, and not with --partition")
+        raise typer.BadParameter("--by-key requires --json, and cannot be used with --partition")
     headers = tuple(map(parse_header, header or []))
     fixed_key = (
         None if key is None or csv or jsonl else os.fsencode(key)
@@ -155,7 +167,7 @@ def produce(
         if sys.stdin.isatty():
             log.describe_topic(topic)  # Fail on an unknown topic before the user types anything.
             if not quiet:
-                say("each line that you type becomes a record; Ctrl-D ends")
+                say("each line that you type becomes a record; press Ctrl-D to finish")
         lines: Iterable[Line]
         if csv:
             lines = Rows(source, SEPARATORS.get(separator_name or ""), key, time)
@@ -190,7 +202,7 @@ def produce(
             raise
         except DeliveryFailed as error:
             written = count - int(error.details.get("count", 0))
-            raise DeliveryFailed(error.message, hint=f"{written} of {count} were") from error
+            raise DeliveryFailed(error.message, hint=f"{written} of {count} records were written") from error
         except (InvalidRecord, RecordTooLarge, UnknownPartition) as error:
             # Reset the flag now, because the flush in ``_written`` may block too.
             progress.is_sending = False
@@ -201,7 +213,7 @@ def produce(
             progress.is_sending = False
     if not quiet:
         if isinstance(lines, Rows) and lines.above:
-            say(f"{lines.above} line{'' if lines.above == 1 else 's'} above the header left out")
+            say(f"skipped {lines.above} line{'' if lines.above == 1 else 's'} above the header")
         noted = f", {empty} of them empty" if empty and not json else ""
         typer.echo(f"{count} record{'' if count == 1 else 's'} acknowledged{noted}", err=True)
 
@@ -214,7 +226,7 @@ def parse_header(text: str) -> tuple[str, bytes]:
     """
     name, equals, value = text.partition("=")
     if not equals or not name:
-        raise ConfigError(f"{text!r} is not NAME=VALUE")
+        raise ConfigError(f"a header must be written as NAME=VALUE, got {text!r}")
     return name, os.fsencode(value)
 
 
@@ -229,7 +241,7 @@ def _check_partitions(log: Log, topic: str, needed: int) -> None:
     there = len(log.describe_topic(topic).partitions)
     if there < needed:
         raise UnknownPartition(
-            f"the records name partitions up to {needed - 1}, and topic {topic!r} has {there}: "
+            f"the records refer to partitions up to {needed - 1}, but topic {topic!r} has only {there}: "
             "nothing was written",
             hint=_more_partitions(topic, str(needed)),
         )
@@ -237,7 +249,7 @@ def _check_partitions(log: Log, topic: str, needed: int) -> None:
 
 def _more_partitions(topic: str, count: str) -> str:
     alter = shell_command("raftlog topics alter", topic, partitions=count)
-    return f"--by-key chooses partitions by key instead, {alter} gives the topic more"
+    return f"pass --by-key to partition by key instead, or add partitions with {alter}"
 
 
 def _loss(producer: Producer, count: int, is_amid_send: bool) -> str:
@@ -247,10 +259,10 @@ def _loss(producer: Producer, count: int, is_amid_send: bool) -> str:
     missing = min(producer._count_unacknowledged(), count)
     text = f"{count - missing} record{'' if count - missing == 1 else 's'} acknowledged"
     if missing:
-        text += f", and {missing} not, which may or may not be written"
+        text += f", and {missing} unacknowledged, which may or may not have been written"
     if is_amid_send:
         text += "; the next one was being sent"
-    return f"{text}; any further input is not sent"
+    return f"{text}; the rest of the input was not sent"
 
 
 def _stopped(error: RaftlogError, number: int, written: int) -> RaftlogError:

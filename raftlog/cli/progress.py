@@ -56,7 +56,7 @@ class Progress:
         elif not self._told and now - self._since >= PATIENCE_S:
             self._told = True
             seconds = f"{now - self._since:.0f} s"
-            self._say(f"nothing was acknowledged for {seconds}, and it goes on trying: {self._why()}")
+            self._say(f"nothing was acknowledged for {seconds}, still trying: {self._why()}")
 
     def _run(self) -> None:
         while not self._stopped.wait(_LOOK_S):

@@ -20,20 +20,20 @@ if TYPE_CHECKING:
     from raftlog.client.queue.dead_letter_admin import LetterOutcome
 
 app = typer.Typer(
-    help="List, describe, reset and delete queues of tasks, and revive dead letters.", no_args_is_help=True
+    help="List, describe, reset and delete task queues, and requeue dead letters.", no_args_is_help=True
 )
 
 TopicArgument = Annotated[
     str, typer.Argument(metavar="TOPIC", help="Name of the queue.", autocompletion=complete_topic)
 ]
-GroupOption = Annotated[str, typer.Option("--group", "-g", metavar="GROUP", help="Of these workers.")]
+GroupOption = Annotated[str, typer.Option("--group", "-g", metavar="GROUP", help="Name of the worker group.")]
 FromOption = Annotated[
     str | None,
     typer.Option(
-        "--from", metavar="TOPIC", help="Topic of the dead letters, if not the queue's name with .dead."
+        "--from", metavar="TOPIC", help="The dead-letter topic. Default: the queue's name followed by .dead."
     ),
 ]
-YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
+YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
 @app.command("list")
@@ -97,7 +97,7 @@ def _print_queue(queue: QueueDescription) -> None:
     out = console()
     facts = [f"{queue.size:,} tasks are not finished"]
     if queue.oldest_s is not None:
-        facts.append(f"the oldest is there for {about_span(queue.oldest_s)}")
+        facts.append(f"the oldest is {about_span(queue.oldest_s)} old")
     if queue.dead:
         facts.append(f"[yellow]{queue.dead:,} dead letter{'s' * (queue.dead > 1)}[/yellow]")
     if not queue.workers:
@@ -132,7 +132,7 @@ def reset(
     ctx: typer.Context,
     topic: TopicArgument,
     to: Annotated[
-        str, typer.Option("--to", metavar="earliest|latest", help="With which record to begin again.")
+        str, typer.Option("--to", metavar="earliest|latest", help="The position at which to restart.")
     ],
     group: GroupOption = "workers",
     cluster: ClusterOption = "default",
@@ -140,16 +140,14 @@ def reset(
 ) -> None:
     """Restart a queue from its earliest record, or skip to its end. The queue must have no workers."""
     if to not in ("earliest", "latest"):
-        raise ConfigError(f"--to {to!r} is neither earliest nor latest")
+        raise ConfigError(f"--to must be earliest or latest, got {to!r}")
     with connected(ctx, cluster) as log:
         described = log.describe_queue(topic, group)
         if not yes:
-            what = (
-                "do all tasks that there are again" if to == "earliest" else f"drop {described.size:,} tasks"
-            )
+            what = "run all of its tasks again" if to == "earliest" else f"drop {described.size:,} tasks"
             typer.confirm(f"Reset queue {topic}, and {what}?", abort=True)
         log.reset_queue(topic, cast(Literal["earliest", "latest"], to), group)
-    console().print(f"queue {topic} begins with the {to} record", markup=False)
+    console().print(f"queue {topic} was reset to the {to} record", markup=False)
 
 
 @app.command()
@@ -168,7 +166,7 @@ def delete(
         described = log.describe_queue(topic, group)
         if not yes:
             typer.confirm(
-                f"Forget queue {topic}, and that {described.size:,} of its tasks are not finished?",
+                f"Delete the state of queue {topic}, which has {described.size:,} unfinished tasks?",
                 abort=True,
             )
         log.delete_queue(topic, group)
@@ -191,7 +189,7 @@ def revive(
             count = sum(each.refusal is None for each in outcomes)
         except (NeedsUpgrade, IncompatibleVersion):
             outcomes, count = [], _revive_without_queues(log, topic, dead_letters)
-    console().print(f"{count} dead letters are tasks of {topic} again", markup=False)
+    console().print(f"{count} dead letters were put back into {topic}", markup=False)
     say_refusals(outcomes)
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftlog.client.admin.security import QuotaDescription
 
 app = typer.Typer(
-    help="List, set and remove limits on what users and clients take of each broker.", no_args_is_help=True
+    help="List, set and remove per-broker quotas for users and client ids.", no_args_is_help=True
 )
 
 _DEFAULT: Final = ""
@@ -37,13 +37,20 @@ _UserOption = Annotated[
     typer.Option("--user", "-u", metavar="USER", help="Name of a user.", autocompletion=complete_user),
 ]
 _EachUser = Annotated[
-    bool, typer.Option("--each-user", help="Each user who has no limits of its own, for itself.")
+    bool,
+    typer.Option(
+        "--each-user", help="The default quota, applied separately to each user without a quota of their own."
+    ),
 ]
 _ClientOption = Annotated[
-    str | None, typer.Option("--client-id", metavar="ID", help="What clients call themselves.")
+    str | None, typer.Option("--client-id", metavar="ID", help="The client id that clients send.")
 ]
 _EachClient = Annotated[
-    bool, typer.Option("--each-client-id", help="Each client id that has no limits of its own, for itself.")
+    bool,
+    typer.Option(
+        "--each-client-id",
+        help="The default quota, applied separately to each client id without a quota of its own.",
+    ),
 ]
 
 
@@ -78,8 +85,8 @@ def set_quota(
         list[str],
         typer.Argument(
             metavar="LIMIT=VALUE...",
-            help="producer_byte_rate and consumer_byte_rate: bytes per second, such as 10MB. "
-            "request_percentage: time of the broker.",
+            help="producer_byte_rate and consumer_byte_rate are bytes per second, such as 10MB. "
+            "request_percentage is a share of the broker's time.",
             autocompletion=_complete_limit,
         ),
     ],
@@ -104,7 +111,9 @@ def remove(
     ctx: typer.Context,
     limits: Annotated[
         list[str] | None,
-        typer.Argument(metavar="LIMIT...", help="Default: all limits.", autocompletion=_complete_limit),
+        typer.Argument(
+            metavar="LIMIT...", help="The limits to remove. Default: all.", autocompletion=_complete_limit
+        ),
     ] = None,
     user: _UserOption = None,
     each_user: _EachUser = False,
@@ -125,10 +134,12 @@ class _Key(NamedTuple):
 
 def _key(user: str | None, each_user: bool, client_id: str | None, each_client_id: bool) -> _Key:
     if (user is not None and each_user) or (client_id is not None and each_client_id):
-        raise ConfigError("name one, or each: not both")
+        raise ConfigError("--user cannot be used with --each-user, nor --client-id with --each-client-id")
     key = _Key(_DEFAULT if each_user else user, _DEFAULT if each_client_id else client_id)
     if key == (None, None):
-        raise ConfigError("whose limits? Name them with --user, --client-id, --each-user or --each-client-id")
+        raise ConfigError(
+            "specify whose quota to change with --user, --client-id, --each-user or --each-client-id"
+        )
     return key
 
 
@@ -161,7 +172,7 @@ def _limits_of(quotas: list[QuotaDescription], key: _Key) -> list[str]:
     for quota in quotas:
         if (quota.user, quota.client_id) == key:
             return list(quota.limits)
-    raise ConfigError("there are no such limits: `raftlog quotas list` shows those that exist")
+    raise ConfigError("there is no such quota: `raftlog quotas list` shows the existing quotas")
 
 
 def _shown(name: str, limit: float) -> str:
@@ -178,5 +189,5 @@ def _parse_number(name: str, text: str) -> float:
         return float(text if unit == 1 else text[:-1]) * unit
     except ValueError:
         if not is_byte_rate(name):
-            raise ConfigError(f"{name}={text}: the limit is a number") from None
+            raise ConfigError(f"{name} must be a number, got {text}") from None
     return float(number_in("bytes", text.removesuffix("/s"), name))

@@ -25,19 +25,19 @@ if TYPE_CHECKING:
 
 NUMBERS = frozenset({"from broker", "term", "index", "known committed", "records up to", "new term"})
 _STATEMENT = """\
-[bold]If you go on:[/bold]
-- Each partition goes on from the most recent log that is left, up to "records up to". Where a majority is
-  lost, what was acknowledged beyond that is lost too; [bold]how much nobody can tell[/bold], for only the
-  lost brokers knew.
-- Topics are as the metadata that are left have them: what was made or altered last may be missing, what was
-  deleted last may be back.
-- Where __groups is cut, groups go on from older positions and read again what they have read. Where
-  __transactions is cut, or a partition that a transaction wrote to, a transaction may be there in one place
-  and missing in another.
-- Consumers that have read beyond the end log a warning and go on; with auto_offset_reset="none" they get
-  LogTruncated. Producers may get OutOfOrderSequence.
-- This is a [bold]new timeline[/bold], in a new term. The lost brokers are removed from the cluster: should
-  their disks turn up, their data are not let in any more. There is no way back: copy the directories first.
+[bold]If you proceed:[/bold]
+- Each partition continues from the most recent surviving log, which ends at "records up to". Where a majority
+  is lost, records that were acknowledged after that are lost too; [bold]how many is unknown[/bold], because
+  only the lost brokers had them.
+- Topics are restored from the surviving metadata: recently created topics and recent changes may be missing,
+  and recently deleted topics may reappear.
+- If __groups is truncated, groups resume from older committed offsets and read some records again. If
+  __transactions is truncated, or a partition that a transaction wrote to, the transaction may be present in
+  one partition and missing in another.
+- Consumers that have read beyond the new end log a warning and continue; with auto_offset_reset="none" they
+  get LogTruncated. Producers may get OutOfOrderSequence.
+- This starts a [bold]new timeline[/bold], in a new term. The lost brokers are removed from the cluster, and
+  their data is rejected if their disks reappear. This cannot be undone: copy the directories first.
 """
 
 
@@ -47,13 +47,13 @@ def recover(
         typer.Option(
             "--data-dir",
             metavar="DIR",
-            help="A data directory that is left: a cluster's, or one broker's. Name all there are.",
+            help="A surviving data directory of the cluster or of one broker. Specify all of them.",
         ),
     ],
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only say what is left and what is lost.")
+        bool, typer.Option("--dry-run", help="Only report what survives and what is lost.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Go on with what is left.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Perform the recovery.")] = False,
 ) -> None:
     """Recover a cluster after a majority of its brokers is permanently lost. Records that only those brokers
     had are lost, even if they were acknowledged.
@@ -64,8 +64,10 @@ def recover(
     import asyncio
 
     if dry_run and yes:
-        raise typer.BadParameter("--dry-run and --yes: say one of them")
-    with at_stake(lambda: "a recovery that was begun has to be finished: run this again" if yes else ""):
+        raise typer.BadParameter("--dry-run and --yes are mutually exclusive")
+    with at_stake(
+        lambda: "a recovery that has started must be finished: run this command again" if yes else ""
+    ):
         asyncio.run(_recover(_folders(data_dir), yes))
 
 
@@ -83,9 +85,8 @@ def _folders(named: list[Path]) -> list[Path]:
     for beside in sorted({path for folder in folders for path in folder.parent.glob(f"*/{IDENTITY_PATH}")}):
         if beside.parent not in folders and parse_identity(beside.read_bytes()).cluster_id in clusters:
             raise RecoveryRefused(
-                f"{beside.parent} belongs to this cluster too: name it with --data-dir, or move it away if "
-                f"it "
-                "must not be used"
+                f"{beside.parent} belongs to this cluster too: add it with --data-dir, or move it away if "
+                "it must not be used"
             )
     return folders
 
@@ -108,10 +109,10 @@ async def _recover(folders: list[Path], yes: bool) -> None:
         _print(out, loss, stores)
         if begun:
             out.print(
-                "A recovery was begun here and is not finished: it has to be, and this goes on with it."
+                "An earlier recovery was not finished. It must be completed, and this command resumes it."
             )
         if not yes:
-            out.print("Nothing was changed. Say --yes to go on.")
+            out.print("Nothing was changed. Pass --yes to proceed.")
             return
         await force_recovery(
             loss, stores, by_broker, int(time.time() * 1000), lambda what: out.print(what, markup=False)
@@ -126,8 +127,8 @@ def _check_due(loss: LossAssessment, begun: bool) -> None:
         return
     survivors = ", ".join(map(str, loss.survivors))
     raise RecoveryRefused(
-        f"with brokers {survivors} every group has its majority, so nothing is lost: start the cluster with "
-        "`raftlog start`, which replaces lost brokers"
+        f"brokers {survivors} form a majority of every Raft group, so nothing is lost: start the cluster "
+        "with `raftlog start`, which replaces lost brokers"
     )
 
 

@@ -81,7 +81,7 @@ def remember(bootstrap: Bootstrap) -> None:
             new.write(msgspec.json.encode(known))
         Path(new.name).replace(file)
     except OSError as error:
-        logger.debug("how cluster %r was reached cannot be remembered: %s", bootstrap.name, error)
+        logger.debug("cannot cache the connection details of cluster %r: %s", bootstrap.name, error)
 
 
 def recall(name: str) -> Bootstrap | None:
@@ -91,7 +91,7 @@ def recall(name: str) -> Bootstrap | None:
     try:
         known = msgspec.json.decode(_read_own(_file_of(name)), type=_Known)
     except (OSError, msgspec.DecodeError) as error:
-        logger.debug("how cluster %r was reached is not known: %s", name, error)
+        logger.debug("no usable cached connection details for cluster %r: %s", name, error)
         return None
     secret = _seal(known.sealed, known.nonce)
     if known.ray != _present_ray() or not hmac.compare_digest(_check(secret, known.nonce), known.check):
@@ -129,7 +129,7 @@ def _read_own(file: Path) -> bytes:
     with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), "rb") as opened:
         found = os.fstat(opened.fileno())
         if found.st_uid != os.geteuid() or found.st_mode & _OTHERS:
-            raise PermissionError(f"others have access to {file}")
+            raise PermissionError(f"other users have access to {file}")
         if not 0 <= time.time() - found.st_mtime < KEPT_S:
             raise FileNotFoundError(f"{file} is too old")
         return opened.read()

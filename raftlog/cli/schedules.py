@@ -34,23 +34,34 @@ def set_schedule(
     value: Annotated[str, typer.Argument(metavar="VALUE", help="Value of each task.")] = "",
     cron: Annotated[
         str | None,
-        typer.Option("--cron", metavar="LINE", help="When, as in a crontab: '30 7 * * MON-FRI'."),
+        typer.Option(
+            "--cron", metavar="LINE", help="When to enqueue the task, in crontab syntax: '30 7 * * MON-FRI'."
+        ),
     ] = None,
     every: Annotated[
-        str | None, typer.Option("--every", metavar="TIME", help="Instead, an interval: 90s, 30m, 2h, 1d.")
+        str | None,
+        typer.Option(
+            "--every", metavar="TIME", help="An interval to use instead of --cron: 90s, 30m, 2h, 1d."
+        ),
     ] = None,
     timezone: Annotated[
-        str, typer.Option("--timezone", metavar="ZONE", help="Of the cron line, such as Europe/Berlin.")
+        str, typer.Option("--timezone", metavar="ZONE", help="Time zone for --cron, such as Europe/Berlin.")
     ] = "UTC",
     missed: Annotated[
         str,
         typer.Option(
-            "--missed", metavar="skip|once|all", help="What is made up for after the brokers were away."
+            "--missed",
+            metavar="skip|once|all",
+            help="How to catch up on runs that were missed while the brokers were down.",
         ),
     ] = "once",
     missed_max: Annotated[
         int | None,
-        typer.Option("--missed-max", metavar="N", help="With --missed all: the newest so many, or 100."),
+        typer.Option(
+            "--missed-max",
+            metavar="N",
+            help="With --missed all: catch up on the newest N runs only. Default: 100.",
+        ),
     ] = None,
     header: Annotated[
         list[str] | None, typer.Option("--header", "-H", metavar="NAME=VALUE", help="A header. Repeatable.")
@@ -62,12 +73,12 @@ def set_schedule(
     identical, nothing changes.
     """
     if (cron is None) == (every is None):
-        raise typer.BadParameter("give either --cron or --every")
+        raise typer.BadParameter("specify exactly one of --cron and --every")
     every_ms = None if every is None else parse_span(every)
     if every is not None and every_ms is None:
-        raise ConfigError(f"--every {every!r} is no interval, such as 90s, 30m, 2h or 1d")
+        raise ConfigError(f"--every must be an interval such as 90s, 30m, 2h or 1d, got {every!r}")
     if missed not in ("skip", "once", "all"):
-        raise ConfigError(f"--missed {missed!r} is none of skip, once and all")
+        raise ConfigError(f"--missed must be skip, once or all, got {missed!r}")
     with connected(ctx, cluster) as log:
         described = log.set_schedule(
             topic,
@@ -90,7 +101,10 @@ def set_schedule(
 def list_schedules(
     ctx: typer.Context,
     topic: Annotated[
-        str | None, typer.Argument(metavar="TOPIC", help="Only of this queue.", autocompletion=complete_topic)
+        str | None,
+        typer.Argument(
+            metavar="TOPIC", help="List only this queue's schedules.", autocompletion=complete_topic
+        ),
     ] = None,
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
@@ -121,7 +135,7 @@ def list_schedules(
     console().print(rows, markup=False)
     for each in schedules:
         if each.problem:
-            say(visible(f"schedule {each.name} of {each.topic} waits: {each.problem}"))
+            say(visible(f"schedule {each.name} of {each.topic} is blocked: {each.problem}"))
 
 
 @app.command()
@@ -133,7 +147,7 @@ def delete(
         if not log.delete_schedule(topic, name):
             raise ConfigError(
                 f"topic {topic!r} has no schedule {name!r}",
-                hint="`raftlog schedules list` shows those that exist",
+                hint="`raftlog schedules list` shows the existing schedules",
             )
     console().print(f"schedule {name} of {topic} is deleted", markup=False)
 

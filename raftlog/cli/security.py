@@ -29,7 +29,7 @@ from raftlog.units import say_setting
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig
 
-YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
+YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
 def security(
@@ -46,15 +46,18 @@ def security(
     super_users: Annotated[
         list[str] | None,
         typer.Option(
-            "--super-user", metavar="USER", help="May do everything: these and no others. Repeatable."
+            "--super-user",
+            metavar="USER",
+            help="A user with full access. Replaces the current list of super users. Repeatable.",
         ),
     ] = None,
     config: Annotated[
-        list[str] | None, typer.Option("--config", metavar="KEY=VALUE", help="Any setting. Repeatable.")
+        list[str] | None,
+        typer.Option("--config", metavar="KEY=VALUE", help="Change any security setting. Repeatable."),
     ] = None,
     reset: Annotated[
         list[str] | None,
-        typer.Option("--reset", metavar="KEY", help="Back to the default of this setting. Repeatable."),
+        typer.Option("--reset", metavar="KEY", help="Reset this setting to its default. Repeatable."),
     ] = None,
     yes: YesOption = False,
     as_json: JsonOption = False,
@@ -72,7 +75,7 @@ def security(
     changes = {name: value for name, value in given if value is not None}
     for name in reset or []:
         if name in changes:
-            raise ConfigError(f"{name} is to be changed and to be reset")
+            raise ConfigError(f"cannot both change and reset {name}")
         changes[name] = None
     with connected(ctx, cluster) as log:
         found = log.describe_security()
@@ -87,7 +90,7 @@ def security(
                 settings = log.alter_security(changes)
         # After a change, ``alter_security`` has already logged this warning.
         elif settings.doubt is not None:
-            say(f"careful: {settings.doubt}")
+            say(f"warning: {settings.doubt}")
     if as_json:
         print_json(settings.model_dump(mode="json"))
     else:
@@ -99,7 +102,7 @@ def ca(
     cluster: ClusterOption = "default",
     user: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="Print a new key and certificate, by which this user connects."),
+        typer.Option(metavar="NAME", help="Issue and print a new client key and certificate for this user."),
     ] = None,
 ) -> None:
     """Print the cluster's CA certificate, which Kafka clients need for TLS.
@@ -113,7 +116,9 @@ def ca(
 
     with connected(ctx, cluster) as log:
         if log.bootstrap.credentials is not None:
-            raise ConfigError("only programs in the Ray cluster know the authority: run `raftlog ca` there")
+            raise ConfigError(
+                "the certificate authority is available only inside the Ray cluster: run `raftlog ca` there"
+            )
         authority = Authority(log.bootstrap.secret)
     pem = authority.certificate if user is None else authority.issue_for_user(user, datetime.now(UTC))
     stdout().write(pem.decode())
@@ -143,7 +148,7 @@ def doubt_name(kind: str, name: str, known: Collection[str]) -> None:
 
     if name not in known:
         close = difflib.get_close_matches(name, known, n=1)
-        say(f"there is no {kind} {name!r} yet{f'; there is {close[0]!r}' if close else ''}")
+        say(f"there is no {kind} {name!r} yet{f'; did you mean {close[0]!r}?' if close else ''}")
 
 
 def confirm(consequences: Iterable[str], yes: bool) -> None:
@@ -152,6 +157,6 @@ def confirm(consequences: Iterable[str], yes: bool) -> None:
     """
     texts = list(consequences)
     for text in texts:
-        coloured(f"careful: {text}", typer.colors.YELLOW)
+        coloured(f"warning: {text}", typer.colors.YELLOW)
     if texts and not yes:
-        typer.confirm("Go on?", abort=True, err=True)
+        typer.confirm("Continue?", abort=True, err=True)

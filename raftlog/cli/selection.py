@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftlog.record.types import Record
 
 PLACES_HELP: Final = (
-    "Only this partition, or of it only this offset (3:100), these (3:100-199) or those from there on "
+    "Only this partition (3), or only one of its offsets (3:100), a range (3:100-199) or an open range "
     "(3:100-). Repeatable."
 )
 _PLACES: Final = re.compile(r"(\d{1,9})(?::(\d{1,18})(-(\d{1,18})?)?)?", re.ASCII)
@@ -43,7 +43,9 @@ def parse_places(text: str) -> Places:
     """
     found = _PLACES.fullmatch(text)
     if found is None:
-        raise typer.BadParameter(f"{text!r} is not a partition's number, with or without offsets: 3:100-199")
+        raise typer.BadParameter(
+            f"expected a partition number with optional offsets, such as 3 or 3:100-199, got {text!r}"
+        )
     partition, first, has_end, last = found.groups()
     if first is None:
         return Places(int(partition))
@@ -80,7 +82,7 @@ class Selection:
         distinct = dict.fromkeys(places)
         self.places: dict[int, Places] = {each.partition: each for each in distinct}
         if len(self.places) < len(distinct):
-            raise ConfigError("--partition names a partition several times with different offsets")
+            raise ConfigError("--partition lists the same partition several times with different offsets")
         self._wanted = wanted
         self._open = {each.partition for each in distinct if each.last is not None}
         """The partitions that have a last offset and have not reached it yet."""

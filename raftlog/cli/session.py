@@ -40,7 +40,7 @@ CHANGING: Final = frozenset(
     | {"remove", "reset", "restore", "retry", "revive", "set", "upgrade"}
 )
 """The names of the subcommands that modify a cluster."""
-IN_DOUBT: Final = "the cluster may do what it was asked all the same"
+IN_DOUBT: Final = "the cluster may still carry out the request"
 """The warning that is printed when a command that modifies the cluster is interrupted."""
 
 ClusterOption = Annotated[
@@ -107,7 +107,9 @@ def _attach() -> None:
         # --servers refers to a remote cluster. Attaching would start or stop the brokers of a different
         # cluster, on the local Ray.
         shown = shown_address(servers)
-        raise ConfigError(f"this command works in the Ray cluster only, and not with --servers {shown}")
+        raise ConfigError(
+            f"this command works only inside the Ray cluster, and cannot be used with --servers {shown}"
+        )
     _attach_quietly()
     # Replace Ray's SIGTERM handler, which prints the stacks of all threads.
     signal.signal(signal.SIGTERM, terminate)
@@ -150,7 +152,7 @@ def _connect(name: str) -> Log:
     may_ask = sys.stdin.isatty() and "_RAFTLOG_COMPLETE" not in os.environ
     if environment.user and not has_secret and may_ask:
         os.environ["RAFTLOG_PASSWORD"] = typer.prompt(
-            f"Password of {environment.user}", hide_input=True, err=True
+            f"Password for {environment.user}", hide_input=True, err=True
         )
     if environment.servers:
         from raftlog.client.connect import warn_of_unused_name
@@ -203,7 +205,7 @@ def _start(options: StartOptions) -> Log:
     from raftlog.client import connect as clusters
 
     _attach()
-    with at_stake(lambda: "the cluster may be started in part; `raftlog status` tells"):
+    with at_stake(lambda: "the cluster may be partly started; check with `raftlog status`"):
         log = clusters.start(options)
     remembered.remember(log.bootstrap)
     return log
@@ -230,7 +232,7 @@ def _shutdown(name: str, force: bool) -> str | None:
     from raftlog.actors.launch import data_dir_of
 
     data_dir = data_dir_of(name)
-    with at_stake(lambda: "the cluster may shut down all the same; `raftlog status` tells"):
+    with at_stake(lambda: "the cluster may still shut down; check with `raftlog status`"):
         raftlog.shutdown(name, force=force)
     remembered.forget(name)
     return data_dir
@@ -277,7 +279,7 @@ def _explain_late(log: Log, ended: threading.Event) -> None:
         if found.state != "failing":
             return
     if not ended.is_set():
-        say(f"this takes long: {found}")
+        say(f"still waiting: {found}")
 
 
 def waiting_for(what: str) -> AbstractContextManager[None]:
@@ -297,8 +299,8 @@ def explain(log: Log) -> str:
     try:
         found = check(log, timeout=EXPLAIN_TIMEOUT_S)
     except RaftlogError as error:
-        return f"no broker answers ({error.message})"
-    return "its brokers say that all is well" if found.state == "well" else str(found)
+        return f"no broker responds ({error.message})"
+    return "the brokers report no problems" if found.state == "well" else str(found)
 
 
 def say(text: str) -> None:

@@ -22,7 +22,7 @@ def span_parser(least_s: float = 0.0) -> Callable[[Any], float]:
         except ConfigError as error:
             raise typer.BadParameter(error.message.removeprefix("=")) from None
         if not seconds >= least_s:
-            raise typer.BadParameter(f"{given} is less than {say_span(least_s)}")
+            raise typer.BadParameter(f"must be at least {say_span(least_s)}, got {given}")
         return seconds
 
     return span
@@ -30,5 +30,5 @@ def span_parser(least_s: float = 0.0) -> Callable[[Any], float]:
 
 def span_option(*names: str, help: str, least_s: float = 0.0, **options: Any) -> Any:
     """Return a Typer option, for use in ``Annotated[float, …]``, that parses a duration into seconds."""
-    text = f"{help} As 90s, 30m or 2h; a bare number is seconds."
+    text = f"{help} For example 90s, 30m or 2h; a bare number means seconds."
     return typer.Option(*names, metavar="TIME", parser=span_parser(least_s), help=text, **options)

@@ -59,12 +59,12 @@ def status(
         typer.Argument(
             metavar="[TIME]",
             parser=span_parser(_INTERVAL_MIN_S),
-            help="With --watch: how often; 2s if not given.",
+            help="With --watch: the refresh interval. Default: 2s.",
         ),
     ] = None,
     cluster: ClusterOption = "default",
     watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Look again and again, with rates; ends with Ctrl-C.")
+        bool, typer.Option("--watch", "-w", help="Keep refreshing, and show rates, until Ctrl-C.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -72,7 +72,7 @@ def status(
     term and commit position, and how far and why replicas are lagging.
     """
     if seconds is not None and not watch:
-        raise typer.BadParameter("only --watch takes a TIME")
+        raise typer.BadParameter("TIME can only be used with --watch")
     with connected(ctx, cluster, explain=False) as log:
         if watch:
             keep_terminal(ctx)
@@ -404,4 +404,4 @@ def _summary(seen: Look) -> str:
 def _no_answer(why: str) -> str:
     from rich.markup import escape
 
-    return f"[red]no answer: {escape(why)}[/red]"
+    return f"[red]no response: {escape(why)}[/red]"

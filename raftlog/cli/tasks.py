@@ -18,9 +18,9 @@ from raftlog.errors import ConfigError
 if TYPE_CHECKING:
     from raftlog.client.queue.task_admin import TaskDetails, Unfinished
 
-app = typer.Typer(help="List, show, retry and remove single tasks.", no_args_is_help=True)
+app = typer.Typer(help="List, show, retry and remove individual tasks.", no_args_is_help=True)
 
-IdArgument = Annotated[str, typer.Argument(metavar="ID", help="Of the task, as put has returned it.")]
+IdArgument = Annotated[str, typer.Argument(metavar="ID", help="The task's id, as returned by put.")]
 
 
 @app.command("list")
@@ -28,7 +28,8 @@ def list_tasks(
     ctx: typer.Context,
     topic: TopicArgument,
     state: Annotated[
-        str | None, typer.Option("--state", metavar="waiting|delayed|running", help="Only these.")
+        str | None,
+        typer.Option("--state", metavar="waiting|delayed|running", help="List only tasks in this state."),
     ] = None,
     group: GroupOption = "workers",
     limit: LimitOption = 100,
@@ -110,7 +111,7 @@ def retry(
     if as_json:
         print_json({"task": new_id})
     else:
-        console().print(f"task {task_id} is put again, as {new_id}", markup=False)
+        console().print(f"task {task_id} was enqueued again as {new_id}", markup=False)
 
 
 @app.command()
@@ -127,7 +128,7 @@ def remove(
     with connected(ctx, cluster) as log:
         if not log.remove_task(topic, task_id, group, source=source):
             raise ConfigError(
-                f"task {task_id!r} has ended, and has no dead letter: there is nothing to remove"
+                f"task {task_id!r} has finished and has no dead letter, so there is nothing to remove"
             )
     if as_json:
         print_json({"task": task_id})

@@ -14,8 +14,8 @@ from raftlog.errors import ConfigError
 from raftlog.units import parse_span
 
 TIMES_HELP: Final = (
-    "a date and time (ISO 8601; UTC unless it has an offset, as in 2024-05-01T09:00+02:00), @MS since 1970, "
-    "or how long ago: 90s, 30m, 2h, 1d"
+    "a date and time (ISO 8601; UTC unless it has an offset, as in 2024-05-01T09:00+02:00), @MS "
+    "(milliseconds since 1970), or a time ago (90s, 30m, 2h, 1d)"
 )
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MS: Final = timedelta(milliseconds=1)

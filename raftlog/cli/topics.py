@@ -53,7 +53,7 @@ def list_topics(
     quiet: QuietOption = False,
     as_json: JsonOption = False,
     wide: Annotated[
-        bool, typer.Option("--wide", "-w", help="Size, rate and lag too, as on a terminal.")
+        bool, typer.Option("--wide", "-w", help="Also show size, rate and lag (the default on a terminal).")
     ] = False,
 ) -> None:
     """List the topics with their numbers of partitions, replicas and records.
@@ -177,13 +177,18 @@ def create(
     partitions: Annotated[int, typer.Option("--partitions", "-p", min=1, help="Number of partitions.")] = 1,
     replication_factor: Annotated[
         str,
-        typer.Option("--replication-factor", "-r", metavar="N|auto", help="Replicas; auto: min(3, brokers)."),
+        typer.Option(
+            "--replication-factor",
+            "-r",
+            metavar="N|auto",
+            help="Replicas per partition; auto means min(3, brokers).",
+        ),
     ] = "auto",
     config: Annotated[
         list[str] | None,
         typer.Option("--config", metavar="KEY=VALUE", help="A setting, such as retention_ms=7d. Repeatable."),
     ] = None,
-    exist_ok: Annotated[bool, typer.Option("--exist-ok", help="Accept a topic that is there.")] = False,
+    exist_ok: Annotated[bool, typer.Option("--exist-ok", help="Do not fail if the topic exists.")] = False,
 ) -> None:
     """Create a topic, and wait until each partition has a leader."""
     factor, settings = _factor(replication_factor), parse_settings(config or [])
@@ -204,23 +209,28 @@ def alter(
     topic: TopicArgument,
     cluster: ClusterOption = "default",
     partitions: Annotated[
-        int | None, typer.Option("--partitions", "-p", min=1, help="How many in all; never fewer than now.")
+        int | None,
+        typer.Option("--partitions", "-p", min=1, help="New total number of partitions. It cannot decrease."),
     ] = None,
     replication_factor: Annotated[
         str | None,
-        typer.Option("--replication-factor", "-r", metavar="N|auto", help="Replicas of each partition."),
+        typer.Option("--replication-factor", "-r", metavar="N|auto", help="Replicas per partition."),
     ] = None,
     allow_key_reorder: Annotated[
         bool,
-        typer.Option("--allow-key-reorder", help="Records of one key may be in two partitions from here on."),
+        typer.Option(
+            "--allow-key-reorder",
+            help="Accept that, after partitions are added, records with the same key may be in two "
+            "partitions.",
+        ),
     ] = False,
     config: Annotated[
         list[str] | None,
-        typer.Option("--config", metavar="KEY=VALUE", help="Another value for a setting. Repeatable."),
+        typer.Option("--config", metavar="KEY=VALUE", help="Change a setting. Repeatable."),
     ] = None,
     reset: Annotated[
         list[str] | None,
-        typer.Option("--reset", metavar="KEY", help="Back to the default of this setting. Repeatable."),
+        typer.Option("--reset", metavar="KEY", help="Reset this setting to its default. Repeatable."),
     ] = None,
 ) -> None:
     """Add partitions to a topic, or change its replication factor or settings. The topic can stay in use."""
@@ -228,25 +238,32 @@ def alter(
     settings: dict[str, str | None] = {**parse_settings(config or [])}
     for name in reset or []:
         if name in settings:
-            raise ConfigError(f"{name} is in --config and in --reset")
+            raise ConfigError(f"{name} cannot be in both --config and --reset")
         settings[name] = None
     with connected(ctx, cluster) as log:
         if not settings and partitions is None and factor is None:
             log.describe_topic(topic)
-            say("warning: nothing is changed without --config, --reset, --partitions or --replication-factor")
+            say(
+                "warning: nothing was changed; specify --config, --reset, --partitions or "
+                "--replication-factor"
+            )
         if settings:
             log.alter_topic(topic, settings)
             console().print(f"topic {topic} has its new settings")
         if partitions is not None:
             there = len(log.describe_topic(topic).partitions)
             if partitions < there:
-                raise ConfigError(f"topic {topic!r} has {there} partitions, and cannot have fewer")
+                raise ConfigError(
+                    f"topic {topic!r} has {there} partitions, and that number cannot be reduced"
+                )
             if partitions > there:
                 log.add_partitions(topic, partitions - there, allow_key_reorder)
             console().print(f"topic {topic} has {partitions} partitions")
         if factor is not None:
             log.set_replication(topic, factor)
-            console().print(f"topic {topic} is to have {factor} replicas; the controller sees to it")
+            console().print(
+                f"topic {topic} will have {factor} replicas; the controller applies this in the background"
+            )
 
 
 @app.command()
@@ -279,16 +296,16 @@ def delete_records(
         typer.Option(
             "--before",
             metavar="latest|TIME|OFFSET",
-            help="Which records go: all, those from before a time, or those below an offset of each "
-            f"partition in --partition. A time is {TIMES_HELP}.",
+            help="Which records to delete: all (latest), those before a time, or those below an offset "
+            f"(for each partition in --partition). A time is {TIMES_HELP}.",
         ),
     ],
     cluster: ClusterOption = "default",
     partitions: Annotated[
         list[int] | None,
-        typer.Option("--partition", "-p", min=0, help="With an offset: of this partition. Repeatable."),
+        typer.Option("--partition", "-p", min=0, help="Partition to which the offset applies. Repeatable."),
     ] = None,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a topic's oldest records."""
     target = _before(before, topic, partitions)
@@ -310,16 +327,16 @@ def _before(text: str, topic: str, partitions: list[int] | None) -> Before:
     check_number(text, "--before")
     if text.isdecimal():
         if not partitions:
-            raise ConfigError(f"--before {text} is an offset: name its partition with --partition")
+            raise ConfigError(f"--before {text} is an offset, so specify its partition with --partition")
         return {(topic, each): int(text) for each in partitions}
     if partitions:
-        raise ConfigError(f"--partition needs an offset in --before, not {text!r}")
+        raise ConfigError(f"--partition requires an offset in --before, got {text!r}")
     if text == "latest":
         return "latest"
     moment = parse_time(text, now_ms=time.time_ns() // 1_000_000)
     if moment is None:
         raise ConfigError(
-            f"--before {text!r} is not latest, an offset or a time", hint=f"a time is {TIMES_HELP}"
+            f"--before must be latest, an offset or a time, got {text!r}", hint=f"a time is {TIMES_HELP}"
         )
     return moment
 
@@ -329,7 +346,7 @@ def delete(
     ctx: typer.Context,
     topic: TopicArgument,
     cluster: ClusterOption = "default",
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a topic and every record in it."""
     with connected(ctx, cluster) as log:
@@ -344,7 +361,7 @@ def _factor(text: str) -> int | Literal["auto"]:
     if text == "auto":
         return "auto"
     if not text.isdecimal() or not int(text):
-        raise ConfigError(f"--replication-factor {text!r} is not a number from 1, or auto")
+        raise ConfigError(f"--replication-factor must be a positive integer or auto, got {text!r}")
     return int(text)
 
 
@@ -358,6 +375,6 @@ def parse_settings(pairs: list[str]) -> dict[str, str]:
     for pair in pairs:
         key, equals, value = pair.partition("=")
         if not equals or not key:
-            raise ConfigError(f"{pair!r} is not KEY=VALUE")
+            raise ConfigError(f"expected KEY=VALUE, got {pair!r}")
         settings[key.strip()] = value.strip()
     return settings

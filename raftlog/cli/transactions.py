@@ -26,10 +26,12 @@ def list_transactions(
     cluster: ClusterOption = "default",
     topic: Annotated[
         str | None,
-        typer.Option("--topic", "-t", help="What is open in this topic, and holds up its readers."),
+        typer.Option(
+            "--topic", "-t", help="List the transactions that are open in this topic and block its readers."
+        ),
     ] = None,
     every: Annotated[
-        bool, typer.Option("--all", "-a", help="Also transactional ids with nothing open.")
+        bool, typer.Option("--all", "-a", help="Include transactional ids without an open transaction.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -84,7 +86,7 @@ def _list_open(ctx: typer.Context, cluster: str, topic: str, as_json: bool) -> N
     )
     for each in found:
         rows.add_row(
-            each.transactional_id or "hangs: nobody knows of it",
+            each.transactional_id or "hanging: no known owner",
             str(each.partition),
             str(each.first_offset),
             _since(each.start_ms),
@@ -135,28 +137,35 @@ def _print(found: TransactionDescription) -> None:
 def abort(
     ctx: typer.Context,
     transactional_id: Annotated[
-        str | None, typer.Argument(metavar="ID", help="The transactional id; none for one that hangs.")
+        str | None,
+        typer.Argument(metavar="ID", help="The transactional id. Omit it to abort a hanging transaction."),
     ] = None,
     cluster: ClusterOption = "default",
-    topic: Annotated[str | None, typer.Option("--topic", "-t", help="Where it hangs.")] = None,
+    topic: Annotated[
+        str | None, typer.Option("--topic", "-t", help="The topic of the hanging transaction.")
+    ] = None,
     partition: Annotated[int | None, typer.Option("--partition", "-p", min=0)] = None,
     producer_id: Annotated[int | None, typer.Option("--producer-id", min=0)] = None,
     epoch: Annotated[int | None, typer.Option("--epoch", min=0, max=2**15 - 1)] = None,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Abort the open transaction of a transactional id, or a hanging transaction in one partition. To find
     hanging transactions, use `list --topic`.
     """
     given = (topic, partition, producer_id, epoch)
     if (transactional_id is None) == (given == (None,) * 4):
-        raise ConfigError("name a transactional id, or --topic, --partition, --producer-id and --epoch")
+        raise ConfigError(
+            "specify either a transactional id, or --topic, --partition, --producer-id and --epoch"
+        )
     with connected(ctx, cluster) as log:
         if transactional_id is not None:
             found = log.describe_transaction(
                 transactional_id
             )  # Raise UnknownTransactionalId before prompting the user.
             if not yes:
-                typer.confirm(f"Abort what {transactional_id} has open ({found.state})?", abort=True)
+                typer.confirm(
+                    f"Abort the open transaction of {transactional_id} ({found.state})?", abort=True
+                )
                 # The transaction may have ended during the prompt.
                 found = log.describe_transaction(transactional_id)
             log.abort_transaction(transactional_id)
@@ -168,9 +177,9 @@ def abort(
                     "a hanging transaction needs all of --topic, --partition, --producer-id and --epoch"
                 )
             if not yes:
-                typer.confirm(f"Abort what hangs in {topic}[{partition}]?", abort=True)
+                typer.confirm(f"Abort the hanging transaction in {topic}[{partition}]?", abort=True)
             log.abort_hanging_transaction(topic, partition, producer_id, epoch)
-    console().print("it is aborted")
+    console().print("the transaction is aborted")
 
 
 def _since(start_ms: int) -> str:

@@ -83,7 +83,7 @@ def add(ctx: typer.Context, user: UserArgument, cluster: ClusterOption = "defaul
             if log.describe_security().settings.login != "required":
                 named = None if cluster == "default" else cluster
                 require = shell_command("raftlog security", login="required", cluster=named)
-                say(f"others still get in without a login, until {require}")
+                say(f"clients can still connect without logging in until you run {require}")
 
 
 @app.command(context_settings=_TAKES_PASSWORD)
@@ -103,14 +103,14 @@ def remove(
     with connected(ctx, cluster) as log:
         found = log.describe_security()
         if user in found.users and not yes:
-            itself = ", which is you," if found.me.principal == f"User:{user}" else ""
-            typer.confirm(f"Remove user {user}{itself} for good?", abort=True)
+            itself = " (your own account)" if found.me.principal == f"User:{user}" else ""
+            typer.confirm(f"Remove user {user}{itself} permanently?", abort=True)
         log.remove_user(user)
     console().print(f"user {user} is removed", markup=False)
     left = sum(acl.principal == f"User:{user}" for acl in found.acls)
     if left:
         remove = shell_command("raftlog acls remove", user, cluster=None if cluster == "default" else cluster)
-        say(f"{left} ACLs still name it: {remove} removes them")
+        say(f"{left} ACLs still refer to this user: remove them with {remove}")
 
 
 def _password(user: str, rest: list[str]) -> str:
@@ -119,8 +119,8 @@ def _password(user: str, rest: list[str]) -> str:
 
     if rest:
         raise ConfigError(
-            "a password is no argument, because others on this machine can read those: leave it out, and it "
-            "is asked for"
+            "do not pass the password as an argument, because other users of this machine can see "
+            "arguments: omit it, and you will be prompted"
         )
     parse_user(user)  # Validate the name before the user types the password twice.
     given = os.environ.get(PASSWORD_VARIABLE)
@@ -128,7 +128,7 @@ def _password(user: str, rest: list[str]) -> str:
         return given
     if sys.stdin.isatty():
         asked: str = typer.prompt(
-            f"New password of {user}", hide_input=True, confirmation_prompt=True, err=True
+            f"New password for {user}", hide_input=True, confirmation_prompt=True, err=True
         )
         return asked
     try:
@@ -137,6 +137,6 @@ def _password(user: str, rest: list[str]) -> str:
         raise ConfigError("the password is not encoded in UTF-8") from None
     if not line:
         raise ConfigError(
-            f"there is no password: type it, pipe it to this command, or set {PASSWORD_VARIABLE}"
+            f"no password was given: type it, pipe it to this command, or set {PASSWORD_VARIABLE}"
         )
     return line

@@ -24,7 +24,9 @@ DEPTH = 2
 class NoData(DataDirError):
     """The directory contains no broker data."""
 
-    hint = "name the directory of `raftlog start --data-dir`, or one broker's directory in it"
+    hint = (
+        "specify the directory that was passed to `raftlog start --data-dir`, or one broker's directory in it"
+    )
 
 
 def verify(
@@ -63,7 +65,7 @@ def broker_folders(data_dir: Path) -> list[Path]:
     patterns = ["/".join(["*"] * depth + [IDENTITY_PATH]) for depth in range(DEPTH + 1)]
     found = sorted({path.parent for pattern in patterns for path in data_dir.glob(pattern)})
     if not found:
-        raise NoData(f"there is no broker's data in {data_dir}")
+        raise NoData(f"no broker data was found in {data_dir}")
     return found
 
 
@@ -85,7 +87,7 @@ async def _verify(folder: Path) -> VerifyReport:
 
 
 def _print_report(out: Console, folder: str, report: VerifyReport) -> None:
-    stopped = "stopped in order" if report.clean else "not stopped in order"
+    stopped = "shut down cleanly" if report.clean else "not shut down cleanly"
     out.print(f"[bold]{folder}[/bold]  broker {report.broker_id}, {stopped}")
     rows = Table(
         "topic",
@@ -104,6 +106,6 @@ def _print_report(out: Console, folder: str, report: VerifyReport) -> None:
     for note in report.notes:
         out.print(f"note: {note}", style="yellow", markup=False)
     for problem in report.problems:
-        out.print(f"wrong: {problem}", style="red", markup=False)
-    out.print("[green]every byte checks[/green]" if not report.problems else "[red]damaged[/red]")
+        out.print(f"problem: {problem}", style="red", markup=False)
+    out.print("[green]no damage found[/green]" if not report.problems else "[red]damaged[/red]")
     out.print()

@@ -43,35 +43,57 @@ def work(
         str,
         typer.Argument(
             metavar="MODULE:FUNCTION",
-            help="Takes a task, and returns its result. The module may be in the current directory.",
+            help="The function that takes a task and returns its result. The module may be in the "
+            "current directory.",
         ),
     ],
     queue: Annotated[
-        str, typer.Option("--queue", metavar="TOPIC", help="Of the tasks.", autocompletion=complete_topic)
+        str,
+        typer.Option("--queue", metavar="TOPIC", help="Name of the queue.", autocompletion=complete_topic),
     ],
-    threads: Annotated[int, typer.Option(metavar="N", min=1, help="So many tasks run at a time.")] = 8,
-    stop_timeout: Annotated[float, span_option(help="What running tasks have after a signal.")] = 25,
+    threads: Annotated[int, typer.Option(metavar="N", min=1, help="Number of tasks to run at a time.")] = 8,
+    stop_timeout: Annotated[
+        float, span_option(help="How long running tasks may continue after a stop signal.")
+    ] = 25,
     group: Annotated[
-        str | None, _setting("GROUP", "Each task goes to one worker of each group.", "--group", "-g")
+        str | None,
+        _setting("GROUP", "The worker group. Each task goes to one worker of each group.", "--group", "-g"),
     ] = None,
     serde: Annotated[
-        str | None, _setting("json|string|MODULE:NAME", "Of tasks and results. Default: they are bytes.")
+        str | None,
+        _setting("json|string|MODULE:NAME", "Serializer for tasks and results. Default: raw bytes."),
     ] = None,
-    retries: Annotated[int | None, _setting("N", "How often a task is tried again. Default: 3.")] = None,
-    retry_delay: Annotated[float | None, _span("Until it is, twice as long each time. Default: 1s.")] = None,
-    time_limit: Annotated[float | None, _span("Then a task counts as failed, and others get it.")] = None,
+    retries: Annotated[
+        int | None, _setting("N", "How many times a failed task is retried. Default: 3.")
+    ] = None,
+    retry_delay: Annotated[
+        float | None, _span("Delay before the first retry, doubled for each further one. Default: 1s.")
+    ] = None,
+    time_limit: Annotated[
+        float | None, _span("A task that runs longer than this counts as failed, and is delivered again.")
+    ] = None,
     dead_letters: Annotated[
-        str | None, _setting("TOPIC", "For tasks that fail for good. Default: the queue's name and .dead.")
+        str | None,
+        _setting(
+            "TOPIC", "Topic for tasks that fail permanently. Default: the queue's name followed by .dead."
+        ),
     ] = None,
     order: Annotated[
         str | None,
-        _setting("none|key|priority", "key: one task of a key at a time. priority: higher ones first."),
+        _setting(
+            "none|key|priority",
+            "With key, one task per key runs at a time. With priority, higher priorities run first.",
+        ),
     ] = None,
     rate_limit: Annotated[
-        float | None, _setting("N", "So many tasks begin in a second, at all workers together.")
+        float | None, _setting("N", "Maximum number of tasks started per second, across all workers.")
     ] = None,
-    key_rate_limit: Annotated[float | None, _setting("N", "The same for the tasks of each key.")] = None,
-    results: Annotated[str | None, _setting("keep|none", "none: there is no topic of results.")] = None,
+    key_rate_limit: Annotated[
+        float | None, _setting("N", "Like --rate-limit, but for each key separately.")
+    ] = None,
+    results: Annotated[
+        str | None, _setting("keep|none", "With none, results are not stored in a topic.")
+    ] = None,
     cluster: ClusterOption = "default",
 ) -> None:
     """Call a function for each task of a queue. If the function raises, the task is retried.
@@ -131,14 +153,18 @@ def _load(path: str) -> Any:
     """
     module, _, name = path.partition(":")
     if module.endswith(".py") or not all(map(str.isidentifier, [*module.split("."), *name.split(".")])):
-        raise ConfigError(f"{path!r} is not MODULE:NAME, such as jobs.videos:render for jobs/videos.py")
+        raise ConfigError(
+            f"expected MODULE:NAME, such as jobs.videos:render for jobs/videos.py, got {path!r}"
+        )
     if os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
     try:
         found = importlib.import_module(module)
     except Exception as error:  # noqa: BLE001  user code may raise anything
         if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
-            raise ConfigError(f"there is no module {module!r} in {os.getcwd()}, nor installed") from None
+            raise ConfigError(
+                f"cannot find module {module!r} in {os.getcwd()} or among the installed packages"
+            ) from None
         trace = error.__traceback__
         while trace is not None and _is_ours(trace.tb_frame.f_globals.get("__name__", "")):
             trace = trace.tb_next
@@ -147,7 +173,7 @@ def _load(path: str) -> Any:
     file = getattr(found, "__file__", None) or module
     for part in name.split("."):
         if not hasattr(found, part):
-            raise ConfigError(f"{file} has no {name!r}")
+            raise ConfigError(f"{file} does not define {name!r}")
         found = getattr(found, part)
     return found
 

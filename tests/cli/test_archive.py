@@ -104,7 +104,7 @@ def described(cluster_id: str, leader: int | None) -> Any:
 def test_without_an_archive_nothing_is_restored(tmp_path: Path) -> None:
     result = restore("--archive", (tmp_path / "archive").as_uri())
     assert result.exit_code == 1
-    assert "has nothing to go on from" in result.stderr
+    assert "has no cluster snapshot that can be restored" in result.stderr
     assert "--archive URL" in restore().stderr
 
 
@@ -125,7 +125,7 @@ def test_a_cluster_that_has_its_disks_is_not_restored(saved: str) -> None:
     """As when the command is given twice."""
     result = restore("--archive", saved, "--yes", connect=described("c", 1))
     assert result.exit_code == 1
-    assert "runs with a majority of its brokers" in result.stderr
+    assert "is running with a majority of its brokers" in result.stderr
 
 
 def test_the_rest_of_a_cluster_keeps_its_settings_and_no_other_one_takes_its_place(saved: str) -> None:

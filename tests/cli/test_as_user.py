@@ -40,7 +40,7 @@ def commands_of(cluster: LocalCluster, user: str, password: str) -> Run:
 
 def test_a_change_that_shuts_out_its_author_asks(cluster: LocalCluster) -> None:
     ann, bob = commands_of(cluster, "ann", "one"), commands_of(cluster, "bob", "two")
-    assert "shuts you out" not in ann("acls", "allow", "bob", "describe", "cluster", "--yes").stderr
+    assert "locks you out" not in ann("acls", "allow", "bob", "describe", "cluster", "--yes").stderr
     assert bob("acls", "list").stdout == "allow bob describe cluster\n"
     refused = bob("acls", "allow", "bob", "alter", "cluster")
     assert refused.exit_code == 1
@@ -48,7 +48,7 @@ def test_a_change_that_shuts_out_its_author_asks(cluster: LocalCluster) -> None:
 
     result = ann("security", "--super-user", "root", input="n\n")
     assert result.exit_code == 1
-    assert "this shuts you out: User:ann cannot undo it" in result.stderr
+    assert "this change locks you out: User:ann cannot undo it" in result.stderr
     assert cluster.log.describe_security().settings.super_users == ("User:ann",)
     assert ann("security", "--super-user", "root", input="y\n").exit_code == 0
     assert "User:ann may not" in ann("security").stderr
@@ -86,11 +86,11 @@ def test_an_interrupted_change_says_that_it_may_be_done(
     monkeypatch.setattr(raftlog.Log, method, Mock(side_effect=KeyboardInterrupt))
     result = commands_of(cluster, "ann", "one")(*command.split(), "--yes")
     assert result.exit_code == 130
-    assert "interrupted: the cluster may do" in result.stderr + capfd.readouterr().err
+    assert "interrupted: the cluster may still carry out" in result.stderr + capfd.readouterr().err
 
 
 def test_an_address_for_kafka_clients_is_answered_with_where_the_right_ones_are() -> None:
-    said = "`raftlog status` shows the brokers' addresses"
+    said = "the addresses that `raftlog status` shows"
     with (
         LocalCluster(kafka=True, users={"ann": "one"}) as cluster,
         pytest.raises(ConnectionLost, match=said),
@@ -102,6 +102,6 @@ def test_who_names_one_super_user_is_told_that_the_others_are_dropped(cluster: L
     ann = commands_of(cluster, "ann", "one")
     ann("security", "--super-user", "ann", "--super-user", "root", "--yes")
     result = ann("security", "--super-user", "ann", "--super-user", "bbo", input="n\n")
-    assert "User:root will be no super user any more" in result.stderr
-    assert "there is no user 'bbo' yet; there is 'bob'" in result.stderr
+    assert "User:root will lose super user status" in result.stderr
+    assert "there is no user 'bbo' yet; did you mean 'bob'?" in result.stderr
     assert cluster.log.describe_security().settings.super_users == ("User:ann", "User:root")

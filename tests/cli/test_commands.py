@@ -41,7 +41,7 @@ def test_settings_of_a_topic_are_changed(run: Run, topic: str) -> None:
     assert "retention_ms" not in described
     assert "max_message_bytes = 8kB" in described
     for wrong, answer in {
-        ("--config", "segment_bytes=70000"): "stays",
+        ("--config", "segment_bytes=70000"): "cannot be changed",
         ("--config", "retention_sm=5"): "did you mean",
         ("--reset", "retention_sm"): "did you mean",
         ("--config", "retention_ms"): "KEY=VALUE",

@@ -75,7 +75,7 @@ def test_as_many_as_were_asked_for_are_there_before_it(run: Run, topic: str) -> 
 def test_all_that_can_be_read_is_printed_if_asked_for(run: Run, topic: str, options: tuple[str, ...]) -> None:
     result = run("consume", topic, "--skip-unreadable", *options)
     assert (result.exit_code, result.stdout) == (0, "0\n1\n4\n7\n")
-    assert re.findall(r"^left out: .* from offset (\d)", result.stderr, re.M) == ["2", "5"]
+    assert re.findall(r"^skipped: .* from offset (\d)", result.stderr, re.M) == ["2", "5"]
 
 
 @pytest.mark.parametrize(

@@ -94,12 +94,12 @@ def test_keys_and_times_come_from_columns() -> None:
     ("text", "said"),
     [
         (",a,b\n0,1,2\n1,3,4\n", "no name for column 1.*index=False"),
-        ("a,b,a\n1,2,3\n", "two columns 'a'"),
-        ("Members\n\nname\nann\n", "line 1 may be a title or name the columns"),
-        ("1,tea\n2,milk\n", "first row has to name the columns"),
-        ("a,b\n1,2\n3\n", "line 3 has 1 cells, and the header 2"),
+        ("a,b,a\n1,2,3\n", "two columns named 'a'"),
+        ("Members\n\nname\nann\n", "whether line 1 is a title or the header"),
+        ("1,tea\n2,milk\n", "first row must contain the column names"),
+        ("a,b\n1,2\n3\n", "line 3 has 1 cells, but the header has 2"),
         ("a,b\n1,2\n3,4,5\n", "line 3 has 3 cells"),
-        ('a,b\n1,"2\n3,4\n', "no row of a table"),
+        ('a,b\n1,"2\n3,4\n', "not a valid CSV row"),
         ("größe,b\n1,2\n".encode("latin-1"), "not UTF-8.*iconv -f WINDOWS-1252"),
         ("a,b\n1,2\n".encode("utf-16"), "UTF-16"),
     ],
@@ -111,7 +111,7 @@ def test_what_would_be_misread_is_refused(text: str | bytes, said: str) -> None:
 
 @pytest.mark.parametrize("time", ["05/06/2024", "5.6.24", "45412", "soon", "", "20240506"])
 def test_an_ambiguous_time_is_refused(time: str) -> None:
-    with pytest.raises(BadLine, match=r"line 2: .* is no time: write it as"):
+    with pytest.raises(BadLine, match=r"line 2: .* is not a valid time: write it as"):
         rows(f'a,at\n1,"{time}"\n', time="at")
 
 
@@ -123,7 +123,7 @@ def test_two_separators_that_fit_are_named() -> None:
 
 
 def test_a_column_that_is_not_there_is_named() -> None:
-    with pytest.raises(ConfigError, match="no column 'id'; there are 'a', 'b'"):
+    with pytest.raises(ConfigError, match="no column 'id'; the columns are 'a', 'b'"):
         rows("a,b\n1,2\n", key="id")
 
 

@@ -36,7 +36,7 @@ def test_letters_of_any_bytes_are_listed_shown_retried_and_removed(run, cluster)
     assert (first.stdout.split(), "id, 0:1" in first.stderr) == (["0:0", "0:1"], True)
 
     assert letters("retry").exit_code == letters("remove", "0:0", "--all").exit_code == 2
-    assert "dead letter 0:0 is task 0-0-" in ok(letters("retry", "0:0"))
+    assert "dead letter 0:0 is now task 0-0-" in ok(letters("retry", "0:0"))
     partly = letters("remove", "0:0", "0:1", "--json")
     assert partly.exit_code == 1
     assert [each["refusal"] is None for each in json.loads(partly.stdout)] == [False, True]

@@ -129,11 +129,11 @@ def test_a_wrong_command_line_exits_2_before_anything_is_asked(command: list[str
 @pytest.mark.parametrize(
     ("command", "said"),
     [
-        (["consume", "t", "--from", "yonder"], "--from 'yonder'"),
+        (["consume", "t", "--from", "yonder"], "a time ago (30m), got 'yonder'"),
         (["consume", "t", "--format", "%q"], "unknown field %q"),
-        (["produce", "t", "-H", "novalue"], "'novalue' is not NAME=VALUE"),
-        (["topics", "create", "t", "--config", "x"], "'x' is not KEY=VALUE"),
-        (["topics", "create", "t", "-r", "three"], "'three' is not a number"),
+        (["produce", "t", "-H", "novalue"], "NAME=VALUE, got 'novalue'"),
+        (["topics", "create", "t", "--config", "x"], "expected KEY=VALUE, got 'x'"),
+        (["topics", "create", "t", "-r", "three"], "integer or auto, got 'three'"),
     ],
 )
 def test_a_wrong_value_is_named_before_anything_is_asked(command: list[str], said: str) -> None:

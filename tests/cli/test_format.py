@@ -142,5 +142,5 @@ def test_lines_become_records() -> None:
 def test_a_line_without_the_separator_is_named() -> None:
     lines = split_lines([b"k:v\n", b"oops\xff\n"], b":")
     assert next(lines) == Line(b"k", b"v")
-    with pytest.raises(MissingSeparator, match=r"line 2 has no ':'"):
+    with pytest.raises(MissingSeparator, match=r"line 2 has no key separator ':'"):
         next(lines)

@@ -57,14 +57,14 @@ def test_bytes_are_kept() -> None:
 
 
 def test_an_empty_line_in_the_middle_has_no_key() -> None:
-    with pytest.raises(BadLine, match="line 2 has no ':'"):
+    with pytest.raises(BadLine, match="line 2 has no key separator ':'"):
         read(b"a:1\n\n\nb:2\n")
 
 
 def test_a_line_without_an_end_does_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lines, "LINE_MAX_BYTES", 100)
     stream = io.BytesIO(b"a:1\n" + b"x" * 1000)
-    with pytest.raises(BadLine, match="line 2 is longer"):
+    with pytest.raises(BadLine, match="line 2 exceeds the maximum line length"):
         list(split_lines(TextLines(stream), b":"))
     assert stream.tell() <= 104
 
@@ -88,7 +88,7 @@ def test_an_error_says_what_was_written_before_it(run: Run, cluster: LocalCluste
     ok(run("topics", "create", "stopped", "--config", "max.message.bytes=2048"))
     result = run("produce", "stopped", "-K", ":", input="a:1\nb:2\nthree\nd:4\n")
     assert result.exit_code == 1
-    assert "line 3 has no ':': 'three' (2 records were written before it)" in result.stderr
+    assert "line 3 has no key separator ':': 'three' (2 records were written before it)" in result.stderr
     result = run("produce", "stopped", "-z", "none", input="x\n" + "y" * 100_000 + "\nz\n")
     assert result.exit_code == 1
     assert "line 2: " in result.stderr
@@ -142,7 +142,7 @@ class Pipe(io.BytesIO):
 @pytest.mark.parametrize(
     ("kind", "said", "partitions", "written"),
     [
-        (io.BytesIO, "partitions up to 4, and topic 'from-file' has 2: nothing was written", "5", 0),
+        (io.BytesIO, "partitions up to 4, but topic 'from-file' has only 2: nothing was written", "5", 0),
         (Pipe, "topic 'from-pipe' has no partition 4: it has 2, numbered from 0", "N", 2),
     ],
     ids=["file", "pipe"],
@@ -216,9 +216,7 @@ def test_who_gets_nowhere_says_so_once() -> None:
     stuck = Sent(done=False)
     assert look_after(1, stuck) == []
     assert look_after(PATIENCE_S - 1, Sent(done=False)) == []
-    assert look_after(1) == [
-        f"nothing was acknowledged for {PATIENCE_S:.0f} s, and it goes on trying: because"
-    ]
+    assert look_after(1) == [f"nothing was acknowledged for {PATIENCE_S:.0f} s, still trying: because"]
     assert look_after(100) == []
     stuck.is_done = True
     assert look_after(1, Sent(done=True)) == []

@@ -32,7 +32,7 @@ def test_a_mistyped_group_is_not_reset_in_silence(run, cluster, monkeypatch, cap
     assert log.groups() == ["billing"]
     assert "warning: there is no group 'biling'" in run(*mistyped).stderr
     log.reset_offsets("mail", "bills", "earliest")
-    assert "there is no group 'mail' (it is created" in caplog.text
+    assert "there is no group 'mail' (creating it" in caplog.text
     assert log.groups() == ["biling", "billing", "mail"]
 
 
@@ -62,9 +62,11 @@ def test_json_lines_have_their_keys_and_times_in_fields(run, cluster):
         found = [(each.key, each.value, each.timestamp_ms) for each in consumer.records(until="end")]
     keys = (b"1.50", "ä".encode(), None)
     assert found == [(key, row, 1_700_000_000_000) for key, row in zip(keys, rows, strict=True)]
-    assert "every record gets the key 'id'" in run("produce", "rows", "--key", "id", input=text).stderr
+    assert (
+        "every record gets the literal key 'id'" in run("produce", "rows", "--key", "id", input=text).stderr
+    )
     assert "warning" not in run("produce", "rows", "--key", "other", input=text).stderr
-    assert "also '['" in run("produce", "rows", input="[\n1\n]\n").stderr
+    assert "including '['" in run("produce", "rows", input="[\n1\n]\n").stderr
     assert "--jsonl" in run("produce", "rows", "--json", input=text).stderr
     for wrong in (b"[", b"# note", b"```", b"{}", b"7", b'{"id": []}', b'{"id": 1} 2', b'{"id": "\xff"}'):
         refused = run("produce", "rows", "--jsonl", "--key", "id", input=rows[0] + b"\n" + wrong)
@@ -101,7 +103,7 @@ def test_one_value_is_no_batch(cluster):
     cluster.log.create_topic("batched")
     with cluster.log.producer(value_serializer=serde.json, key_serializer=serde.string) as producer:
         for values, keys in (("text", None), ({"id": 7}, None), ([1, 2], "ab")):
-            with pytest.raises(InvalidRecord, match="not a list"):
+            with pytest.raises(InvalidRecord, match="must be a list"):
                 producer.send_batch("batched", values, keys)
         with pytest.raises(InvalidRecord, match="no order"):
             producer.send_batch("batched", {1, 2}, ["one", "two"])
@@ -124,12 +126,12 @@ def test_a_group_that_never_commits_is_told(cluster, caplog):
 
 def test_no_workers(cluster, caplog):
     cluster.log.create_topic("idle")
-    with pytest.raises(ConfigError, match="workers='3'"):
+    with pytest.raises(ConfigError, match="workers must be a positive integer, got '3'"):
         cluster.log.process("idle", None, "idlers", print, workers="3")
     with pytest.raises(ConfigError, match="group=None"):
         cluster.log.process("idle", None, None, print)
     cluster.log.process("idle", None, "idlers", print, workers=0).stop()
-    assert "workers=0: one runs" in caplog.text
+    assert "workers=0 is below 1; running one worker" in caplog.text
 
 
 def test_an_address_is_no_name_and_the_variable_of_names_is_minded(monkeypatch, caplog):
@@ -149,24 +151,24 @@ def test_commands_that_do_something_else_than_was_meant_say_so(run, cluster):
     cluster.log.create_topic("slips")
     cluster.log.commit_offsets("auditors", {("slips", 0): 0})
     for words, arguments in {
-        "nothing is changed": "topics alter slips",
+        "nothing was changed": "topics alter slips",
         "is an offset": "consume slips --from 1767258000000",
         "did you mean 'auditors'": "consume slips --group audtiors",
         "did you mean 'slips'": "topics describe slisp",
         "a time is a date": "groups reset auditors slips --to yesterday",
         "no user 'nobody' yet": "quotas set producer_byte_rate=1GB --user nobody",
         "line 1 is a list": "produce slips --jsonl",
-        "still get in without a login": "users add ann",
+        "still connect without logging in": "users add ann",
     }.items():
         assert words in run(*arguments.split(), input='[{"id": 1}]\n').stderr
 
 
 def test_arguments_of_start_are_checked_before_ray_is_asked(caplog):
     for wrong in ({"name": 3}, {"brokers": -1}, {"brokers": "3"}, {"brokers_per_node": 0}):
-        with pytest.raises(ConfigError, match=f"^{next(iter(wrong))}="):
+        with pytest.raises(ConfigError, match=f"^{next(iter(wrong))}[ =]"):
             connect._check_options(StartOptions(**wrong))
     connect._check_options(StartOptions(name="/data", data_dir="kept", ephemeral=True))
-    assert "not as data_dir" in caplog.text
+    assert "is used as the cluster's name" in caplog.text
     assert "keeps nothing in kept" in caplog.text
 
 

@@ -74,7 +74,7 @@ def test_a_cluster_from_start_to_shutdown_and_back(ray_address: str, tmp_path: P
     assert "runs already" in raftlog("start", "--new", code=1)
     raftlog("topics", "create", "orders")
     raftlog("produce", "orders", input="one\ntwo\n")
-    assert f"its data stay in {tmp_path}" in raftlog("shutdown", "--force")
+    assert f"its data remains in {tmp_path}" in raftlog("shutdown", "--force")
     raftlog("status", code=1)
     raftlog("verify", str(tmp_path))
     recovered = raftlog("start")

@@ -220,7 +220,10 @@ def test_ctrl_c_while_producing_keeps_what_was_read(cluster: LocalCluster, run: 
         process.stdin.flush()
         assert [record.value for record in consumer.poll(timeout=PATIENCE_S)] == [b"one"]
         process.send_signal(signal.SIGINT)
-        assert end(process) == (130, b"interrupted: 1 record acknowledged; any further input is not sent\n")
+        assert end(process) == (
+            130,
+            b"interrupted: 1 record acknowledged; the rest of the input was not sent\n",
+        )
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
@@ -246,7 +249,7 @@ def test_the_console_serves_until_ctrl_c(cluster: LocalCluster) -> None:
             code, says = end(second)
             assert (code, says.startswith(b"error: port ")) == (1, True)
         process.send_signal(signal.SIGINT)
-        assert end(process) == (130, b"Ctrl-C ends the console\n")
+        assert end(process) == (130, b"press Ctrl-C to stop the console\n")
 
 
 def test_a_producer_writes_a_line_as_soon_as_it_comes(cluster: LocalCluster, run: Callable[..., Any]) -> None:
@@ -296,7 +299,7 @@ def test_a_command_that_waits_for_a_leader_says_whom_it_waits_for(
         with command(cluster, "consume", topic) as process:
             assert process.stderr is not None
             said = process.stderr.readline().decode()
-            assert "this takes long" in said
+            assert "still waiting: " in said
             assert "brokers 1, 2 do not answer" in said
             while away:
                 cluster.restart_broker(away.pop())
@@ -328,7 +331,7 @@ def test_signals_end_commands_that_wait_for_others_and_these_say_what_is_lost() 
             assert reader.stdout.read(1) == b"\0"
             reader.send_signal(signal.SIGINT)
             code, says = end(reader)
-            assert (code, b"may get the last records again" in says) == (130, True)
+            assert (code, b"may receive the last records again" in says) == (130, True)
         with command(cluster, "produce", "stuck", script=MAIN) as writer:
             writer.stdin.write(b"one\n")
             writer.stdin.flush()
@@ -342,7 +345,7 @@ def test_signals_end_commands_that_wait_for_others_and_these_say_what_is_lost() 
             writer.send_signal(signal.SIGTERM)
             code, says = end(writer)
             assert code == 143
-            assert b"interrupted: 1 record acknowledged, and 2 not" in says
+            assert b"interrupted: 1 record acknowledged, and 2 unacknowledged" in says
 
 
 @pytest.mark.slow
@@ -363,5 +366,5 @@ sys.stdout = io.TextIOWrapper(io.BufferedWriter(Stalled()))
 """
     with command(cluster, "consume", topic, "--group", "stalled", script=stalled + MAIN) as process:
         code, says = end(process)
-        assert (code, b"may get the last records again" in says) == (143, True)
+        assert (code, b"may receive the last records again" in says) == (143, True)
     assert [each.committed for each in cluster.log.describe_group("stalled").offsets] == [None]

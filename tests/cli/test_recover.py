@@ -71,7 +71,7 @@ def test_without_yes_no_byte_changes(three: Path, arguments: tuple[str, ...]) ->
     said = recover(*arguments, data_dirs=[three])
     assert said.exit_code == 0
     assert "here: brokers 1; lost: brokers 0, 2" in said.output
-    assert "how much nobody can tell" in said.output
+    assert "how many is unknown" in said.output
     assert "copy the directories first" in said.output
     row = next(line.split() for line in said.output.splitlines() if line.startswith("orders/0"))
     assert row[1:3] == ["1", "1"], "left on broker 1, from its log"
@@ -85,7 +85,7 @@ def test_with_a_majority_there_it_is_refused(three: Path) -> None:
     before = digest(three)
     refused = recover("--yes", data_dirs=[three])
     assert refused.exit_code == 1
-    assert "every group has its majority" in refused.output
+    assert "form a majority of every Raft group" in refused.output
     assert digest(three) == before
 
 

@@ -147,7 +147,10 @@ def test_killed_anywhere_and_repeated_it_ends_the_same(two_of_five: Path, tmp_pa
                 assert "can only be finished with the same" in with_one.output
                 move_back(data, 1, tmp_path)
         again = recover("--yes", data_dirs=[data])
-        assert again.exit_code == 0 or "every group has its majority" in again.output, (step, again.output)
+        assert again.exit_code == 0 or "form a majority of every Raft group" in again.output, (
+            step,
+            again.output,
+        )
         after = examined(data)
         assert (after.is_due, after.groups, after.lost, after.unaffected) == (False, (), (), 5), step
         check_logs(data, held)

@@ -48,7 +48,7 @@ def test_brokers_drain_and_stay(run: Run, cluster: LocalCluster) -> None:
     def states() -> list[str]:
         return [each.state for each in cluster.log.describe_cluster().brokers]
 
-    assert "broker 1 drains: it is empty" in ok(run("drain", "1"))
+    assert "broker 1 is draining: it is empty" in ok(run("drain", "1"))
     until("it drains", lambda: states() == ["alive", "draining", "alive"])
     assert "broker 1 stays" in ok(run("drain", "1", "--undo"))
     until("it stays", lambda: states() == ["alive"] * 3)

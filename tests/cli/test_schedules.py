@@ -28,10 +28,10 @@ def test_a_schedule_puts_tasks_until_it_is_deleted(run, cluster):
 @pytest.mark.parametrize(
     ("options", "code", "said"),
     [
-        ([], 2, "--cron or --every"),
+        ([], 2, "one of --cron and --every"),
         (["--every", "5"], 1, "such as 90s"),
-        (["--every", "0s"], 1, "from 1"),
-        (["--every", "5m", "--missed", "never"], 1, "skip, once and all"),
+        (["--every", "0s"], 1, "at least 1 second"),
+        (["--every", "5m", "--missed", "never"], 1, "skip, once or all"),
         (["--cron", "0 7 * *"], 1, "five fields"),
         (["--cron", "0 7 * * *", "--timezone", "Berlin"], 1, "Europe/Berlin"),
     ],

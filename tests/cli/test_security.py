@@ -35,7 +35,7 @@ def refused(result: Any) -> str:
 
 @pytest.fixture(autouse=True)
 def _without_rules(cluster: LocalCluster) -> Iterator[None]:
-    """Each test leaves a cluster in which everybody may do everything."""
+    """Each test leaves a cluster in which all users have full access."""
     yield
     log = cluster.log
     found = log.describe_security()
@@ -71,7 +71,7 @@ def test_users(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_password_is_no_argument_and_is_not_repeated(run: Run) -> None:
     for command in ("add", "passwd"):
         text = refused(run("users", command, "ann", "secret"))
-        assert "no argument" in text
+        assert "do not pass the password as an argument" in text
         assert "secret" not in text
         usage = next(line for line in ok(run("users", command, "--help")).splitlines() if "Usage" in line)
         assert usage.split()[-2:] == ["[OPTIONS]", "{USER}"]
@@ -81,7 +81,7 @@ def test_a_password_is_no_argument_and_is_not_repeated(run: Run) -> None:
 
 
 def test_the_first_acl_and_the_last_ask(run: Run, cluster: LocalCluster) -> None:
-    assert "everybody may do everything" in run("acls", "list").stderr
+    assert "all users have full access" in run("acls", "list").stderr
     result = run("acls", "allow", "ann", "read", "topics", input="n\n")
     assert result.exit_code == 1
     assert "the first ACL" in result.stderr
@@ -90,7 +90,7 @@ def test_the_first_acl_and_the_last_ask(run: Run, cluster: LocalCluster) -> None
     ok(run("acls", "allow", "ann", "read", "groups"))
     ok(run("acls", "remove", "ann", "read", "groups", input="y\n"))
     result = run("acls", "remove", "ann", input="n\n")
-    assert "no ACL is left" in result.stderr
+    assert "no ACL will be left" in result.stderr
     assert len(cluster.log.describe_security().acls) == 1
 
 
@@ -116,7 +116,7 @@ def test_lines_of_a_list_make_and_remove_the_same_acls(run: Run, cluster: LocalC
             "host": "10.0.0.7",
         }
     ]
-    assert "there is no ACL 'ann write'" in refused(run("acls", "remove", "ann", "write"))
+    assert "there is no ACL that matches 'ann write'" in refused(run("acls", "remove", "ann", "write"))
     for line in lines[:3]:
         ok(run("acls", "remove", *shlex.split(line), "--yes"))
     assert "or --all" in refused(run("acls", "remove"))
@@ -128,8 +128,8 @@ def test_what_is_mistyped_is_said(run: Run, cluster: LocalCluster) -> None:
     ok(run("topics", "create", "flights"))
     ok(run("users", "add", "annabel", input="secret\n"))
     result = run("acls", "allow", "anabel", "read", "topic", "flihgts", "--yes")
-    assert "no user 'anabel' yet; there is 'annabel'" in result.stderr
-    assert "no topic 'flihgts' yet; there is 'flights'" in result.stderr
+    assert "no user 'anabel' yet; did you mean 'annabel'?" in result.stderr
+    assert "no topic 'flihgts' yet; did you mean 'flights'?" in result.stderr
     assert "did you mean 'read'" in refused(run("acls", "allow", "ann", "raed", "topics"))
 
 
@@ -164,12 +164,12 @@ def test_quotas(run: Run) -> None:
     found = json.loads(ok(run("quotas", "list", "--json")))
     assert {"user": "ann", "client_id": None, "limits": {"consumer_byte_rate": 500_000.0}} in found
     ok(run("quotas", "remove", "--user", "ann"))
-    assert "no such limits" in refused(run("quotas", "remove", "--user", "ann"))
+    assert "no such quota" in refused(run("quotas", "remove", "--user", "ann"))
     assert "did you mean 'producer_byte_rate'" in refused(
         run("quotas", "set", "producer_rate=1", "--user", "ann")
     )
     assert "is no size" in refused(run("quotas", "set", "producer_byte_rate=much", "--user", "ann"))
-    assert "whose limits" in refused(run("quotas", "set", "producer_byte_rate=1"))
+    assert "whose quota" in refused(run("quotas", "set", "producer_byte_rate=1"))
 
 
 def test_settings(run: Run) -> None:
@@ -185,10 +185,10 @@ def test_settings(run: Run) -> None:
 
 
 def test_a_setting_that_has_no_effect_alone(run: Run, caplog: pytest.LogCaptureFixture) -> None:
-    missing = "careful: oauth_audience is not set: only tokens that name no audience are accepted"
+    missing = "oauth_audience is not set: only tokens that name no audience are accepted"
     assert "oauth_keys" in ok(run("security", "--config", "oauth_keys=/keys.json"))
     assert missing in caplog.text
-    assert missing in run("security").stderr
+    assert f"warning: {missing}" in run("security").stderr
     caplog.clear()
     ok(run("security", "--config", "oauth_audience=raftlog"))
     assert not caplog.text
@@ -210,14 +210,14 @@ def test_changes_that_shut_out_their_author() -> None:
             find_consequences(SecurityDescription(root, ["ann"], before, [], me), acls=after, settings=then)
         )
 
-    assert "shuts you out" not in consequences(ann, [], rule)
+    assert "locks you out" not in consequences(ann, [], rule)
     other = parse_acls(Permission.ALLOW, "bob", "read", "topics")
     assert "User:ann cannot undo it" in consequences(ann, [], other, SecurityConfig())
     assert "User:ann cannot undo it" not in consequences(ann, [], rule, SecurityConfig())
     assert consequences(nobody, [], [], SecurityConfig(login="required", super_users=["User:ann"]))
     assert not consequences(ann, [], [], SecurityConfig(login="required"))
     trusted = Client("User:raftlog", "10.0.0.1", is_trusted=True)
-    assert "shuts you out" not in consequences(trusted, [], other, SecurityConfig(login="required"))
+    assert "locks you out" not in consequences(trusted, [], other, SecurityConfig(login="required"))
 
 
 def test_words_are_completed(cluster: LocalCluster) -> None:
@@ -242,7 +242,7 @@ def test_certificates_of_the_clusters_authority(cluster: LocalCluster, run: Run)
 
 
 def test_start_closes_a_cluster_to_connections_without_tls(cluster: LocalCluster, run: Run) -> None:
-    assert "`--tls auto`" in refused(run("start", "--tls", "yes"))
+    assert "--tls must be 'auto', got yes" in refused(run("start", "--tls", "yes"))
     ok(run("start", "--tls", "auto"))
     assert cluster.log.describe_security().settings.tls == "required"
     cluster.log.alter_security({"tls": None})

@@ -82,11 +82,11 @@ def test_a_range_that_is_not_there_yet_begins_where_it_says(places: Places, prin
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
-        ("-p x", "'x' is not a partition's number"),
-        ("-p 0:5:6", "'0:5:6' is not a partition's number"),
-        ("-p 0:1 -p 0:2", "names a partition several times"),
+        ("-p x", "3:100-199, got 'x'"),
+        ("-p 0:5:6", "3:100-199, got '0:5:6'"),
+        ("-p 0:1 -p 0:2", "lists the same partition several times"),
         ("--key hex:zz", "'hex:zz' is not hexadecimal"),
-        ("--group g --search a", "--group excludes --key and --search"),
+        ("--group g --search a", "--group cannot be used with --key or --search"),
     ],
 )
 def test_what_cannot_be_selected_is_refused(run: Run, topic: str, options: str, reason: str) -> None:

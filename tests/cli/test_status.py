@@ -184,7 +184,7 @@ def test_elsewhere_it_is_block_after_block() -> None:
 
 def test_a_name_cannot_draw(run: Run) -> None:
     world = World((cluster(totals(0)), []), ConnectionLost("[bold]x[/bold] [/nothing]"))
-    assert "no answer: [bold]x[/bold] [/nothing]" in shown(world, terminal=False)
+    assert "no response: [bold]x[/bold] [/nothing]" in shown(world, terminal=False)
 
 
 @pytest.fixture

@@ -84,8 +84,8 @@ def test_what_is_wrong_is_said(run: Run) -> None:
     for arguments, words in (
         (("describe", "nobody"), "nobody"),
         (("abort", "nobody", "-y"), "nobody"),
-        (("abort",), "name a transactional id"),
-        (("abort", "x", "--topic", "t"), "name a transactional id"),
+        (("abort",), "specify either a transactional id"),
+        (("abort", "x", "--topic", "t"), "specify either a transactional id"),
         (("abort", "--topic", "ledger"), "needs all of --topic"),
         (("list", "--topic", "nowhere"), "nowhere"),
     ):

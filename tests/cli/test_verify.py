@@ -59,7 +59,7 @@ def test_what_was_written_checks_and_nothing_is_changed(data_dir: Path) -> None:
     before = contents(data_dir)
     result = verify(data_dir)
     assert result.exit_code == 0, result.output
-    assert result.stdout.count("every byte checks") == 3
+    assert result.stdout.count("no damage found") == 3
     rows = [line.split() for line in result.stdout.splitlines() if line.startswith("orders ")]
     assert len(rows) == 3
     assert all(row[1] == "0" and row[4] == f"0..{RECORDS}" for row in rows)
@@ -114,8 +114,8 @@ def test_one_flipped_bit_is_named_and_exits_1(data_dir: Path, find: Callable[[Pa
     path.write_bytes(data)
     result = verify(data_dir)
     assert result.exit_code == 1, result.output
-    assert result.stdout.count("every byte checks") == 2
-    (wrong,) = (line for line in result.stdout.splitlines() if line.startswith("wrong: "))
+    assert result.stdout.count("no damage found") == 2
+    (wrong,) = (line for line in result.stdout.splitlines() if line.startswith("problem: "))
     assert path.name in wrong
     assert "Traceback" not in result.output
     repaired = bytearray(data)
@@ -137,7 +137,7 @@ def test_no_data_is_one_line(tmp_path: Path) -> None:
     for path in (tmp_path, tmp_path / "missing"):
         result = verify(path)
         assert result.exit_code == 1
-        assert result.stderr.startswith(f"error: there is no broker's data in {path}")
+        assert result.stderr.startswith(f"error: no broker data was found in {path}")
         assert result.stderr.count("\n") == 1
 
 

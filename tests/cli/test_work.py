@@ -96,15 +96,15 @@ def test_each_setting_has_a_flag_and_the_defaults_are_those_of_the_method() -> N
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        ("jobs.py:render", "is not MODULE:NAME"),
-        ("jobs", "is not MODULE:NAME"),
-        ("no_jobs.videos:render", "there is no module 'no_jobs.videos' in"),
+        ("jobs.py:render", "expected MODULE:NAME"),
+        ("jobs", "expected MODULE:NAME"),
+        ("no_jobs.videos:render", "cannot find module 'no_jobs.videos' in"),
         ("needy:render", "cannot be imported: ModuleNotFoundError(\"No module named 'not_installed'\")"),
-        ("os:rendr", "os.py has no 'rendr'"),
+        ("os:rendr", "os.py does not define 'rendr'"),
         ("os:sep", "cannot be called"),
         ("os:getpid", "has to take one argument"),
         ("os:fspath --order random", "order"),
-        ("os:fspath --serde yaml", "'yaml' is not MODULE:NAME"),
+        ("os:fspath --serde yaml", "for jobs/videos.py, got 'yaml'"),
     ],
 )
 def test_what_is_typed_wrong(arguments: str, why: str, tmp_path: Path, monkeypatch) -> None:
