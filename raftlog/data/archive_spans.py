@@ -72,7 +72,7 @@ async def find_archived(
         ArchiveUnavailable, ArchiveRefused, DamagedData.
     """
     if not topics:
-        raise ConfigError("topics is empty: name at least one topic")
+        raise ConfigError("topics must contain at least one topic")
     root, bucket = archive.rstrip("/"), bucket_at(f"{archive.rstrip('/')}/{cluster}")
     try:
         found = await ArchivedTopics.read(bucket)
@@ -82,14 +82,14 @@ async def find_archived(
             raise
         if CUTS in others:
             raise DataNotFound(
-                f"{root} is the folder of a single cluster",
+                f"{root} is the folder of a single cluster, not the root of an archive",
                 path=bucket.url,
-                hint="name the one above it, which was the archive",
+                hint="pass its parent folder as the archive",
             ) from error
         raise DataNotFound(
-            f"the archive {root} has nothing of a cluster {cluster!r}",
+            f"the archive {root} has no data for cluster {cluster!r}",
             path=bucket.url,
-            hint=f"it has {', '.join(others)}: name one with cluster=…",
+            hint=f"it contains {', '.join(others)}: choose one with cluster=…",
         ) from error
     partitions: list[ArchivedPartition] = []
     settings: dict[str, TopicConfig] = {}
@@ -146,12 +146,12 @@ def _check_kept(span: Span) -> None:
         if volume.is_lost:
             raise CorruptBatch(
                 f"{span.topic}[{span.partition}]: the records from offset {volume.base_offset} to "
-                f"{volume.end_offset - 1} are lost, and nobody has them any more",
+                f"{volume.end_offset - 1} are lost, and no copy of them remains",
                 topic=span.topic,
                 partition=span.partition,
                 offset=volume.base_offset,
                 next_offset=volume.end_offset,
-                hint="read those before and behind them, with end=… and start=…",
+                hint="read the records before and after them separately, with end=… and start=…",
             )
 
 
@@ -181,7 +181,7 @@ def _reaches(frames: Buffer, offset: int) -> bool:
 async def _sample(bucket: Bucket, span: Span, offset: int) -> Sample:
     volume = next(iter(span.between(offset, offset + 1).volumes), None)
     if volume is None:
-        assert span.newest is not None, "else volumes have everything"
+        assert span.newest is not None, "without a tail, the volumes must cover the whole span"
         size = sum(place.size for place in span.newest.places)
         offsets = span.end - span.archived_end
         return Sample(offsets, offsets, size, size)
@@ -265,5 +265,7 @@ async def _with_volumes(cluster: ClusterClient, span: Span) -> Span:
     # Brokers of older releases do not support this request. Falling back is safe, because brokers can serve
     # every record.
     except RaftlogError as error:
-        logger.debug("%s[%d] is read from brokers: %s", span.topic, span.partition, error)
+        logger.debug(
+            "reading %s[%d] from brokers instead of the archive: %s", span.topic, span.partition, error
+        )
     return replace(span, archive=archive, volumes=tuple(volumes))

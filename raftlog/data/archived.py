@@ -75,7 +75,9 @@ def read_archived(span: Span) -> Iterator[Frames]:
         yield from _read_volumes(span, 0.0)
     except (ArchiveRefused, ArchiveUnavailable, ConfigError, DamagedData, FileNotFoundError) as error:
         if span.archive not in _avoided:
-            logger.warning("brokers are asked for records that this process cannot get itself: %s", error)
+            logger.warning(
+                "cannot read the archive from this process, falling back to the brokers: %s", error
+            )
         stays = isinstance(error, (ArchiveRefused, ConfigError))
         _avoided[span.archive] = inf if stays else monotonic() + PAUSE_S
 
@@ -123,7 +125,7 @@ def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
         The same errors as :func:`read_without_brokers`.
     """
     bucket, newest = bucket_at(span.archive), span.newest
-    assert newest is not None, "else volumes have everything"
+    assert newest is not None, "without a tail, the volumes must cover the whole span"
 
     async def read(place: Place) -> Buffer:
         deadline = asyncio.get_running_loop().time() + PATIENCE_S
@@ -162,7 +164,7 @@ async def _look_again(span: Span, isolation: str) -> ArchivedPartition:
     found = await topics.partition(topic, span.partition, isolation)
     if found.start > span.start or found.end < span.end:
         raise OffsetOutOfRange(
-            f"{found} has offsets {found.start} to {found.end} now, and not all from {span.start} to "
+            f"{found} now has offsets {found.start} to {found.end}, but the read needs {span.start} to "
             f"{span.end}",
             start=found.start,
             end=found.end,

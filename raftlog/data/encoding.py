@@ -182,7 +182,7 @@ def _chosen(table: pa.Table, layout: Layout, name: str) -> Integers:
     """Return each row's partition number from the column ``name``, after validating it."""
     column = _column(table, name, "partition")
     if not pa.types.is_integer(column.type):
-        raise InvalidRecord(f"column {name!r} has type {column.type}, but partitions are integers")
+        raise InvalidRecord(f"the partition column {name!r} must hold integers, but has type {column.type}")
     chosen: Integers = column.fill_null(-1).to_numpy()
     wrong = (chosen < 0) | (chosen >= layout.partitions)
     if wrong.any():

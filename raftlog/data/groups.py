@@ -52,7 +52,7 @@ def committed_rows(log: Log, group: str, places: Sequence[PartitionName]) -> dic
     try:
         return client.io.call(groups.committed_rows(group, places, LOOKUP_TIMEOUT_S, PENDING_TIMEOUT_S))
     except UnstableOffsets as error:
-        logger.warning("%s: its driver is considered dead, and the transaction is aborted", error.message)
+        logger.warning("%s: assuming that its driver is dead, and aborting the transaction", error.message)
     with log.producer(transactional_id=transactional_id(group)):
         pass  # Opening the transactional id aborts its transaction.
     return client.io.call(groups.committed_rows(group, places, LOOKUP_TIMEOUT_S))

@@ -61,8 +61,10 @@ class Naming:
             column = f"{PREFIX}{field}" if field in taken else field
             if columns.setdefault(column, field) != field:
                 raise ConfigError(
-                    f"two fields of the schema would be in column {column!r}",
-                    hint="with record_columns=[…] fields have their own names" if plain is not None else "",
+                    f"two fields of the schema would both get the column name {column!r}",
+                    hint="pass record_columns=[…] so that fields keep their own names"
+                    if plain is not None
+                    else "",
                 )
         return cls(record, columns, plain is not None)
 
@@ -131,5 +133,5 @@ def check_record_columns(names: Sequence[str]) -> tuple[str, ...]:
         ConfigError: A name is not an attribute of a record.
     """
     if isinstance(names, str) or any(str(name).removeprefix("_") not in RECORD for name in names):
-        raise ConfigError(f"record_columns={names!r} must be a list of some of {', '.join(RECORD)}")
+        raise ConfigError(f"record_columns must be a list of names from {', '.join(RECORD)}, got {names!r}")
     return tuple(dict.fromkeys(name.removeprefix("_") for name in names))

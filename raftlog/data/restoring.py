@@ -23,9 +23,9 @@ Path: TypeAlias = tuple[str | None, ...]
 list.
 """
 
-KEEP: Final = "map_batches(…, batch_format='pyarrow') keeps columns as they are"
+KEEP: Final = "use map_batches(…, batch_format='pyarrow') to keep column types unchanged"
 """The hint in errors about columns that NumPy cannot represent."""
-LOSES_DIGITS: Final = f"integers from 2**53 on lose digits in a double; {KEEP}"
+LOSES_DIGITS: Final = f"integers of 2**53 or more lose digits in a double; {KEEP}"
 
 
 def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:

@@ -114,13 +114,16 @@ def write_topic(
     """Write a Dataset to a topic. See :func:`raftlog.write_topic`."""
     log = log or connect.connect()
     if null_timestamp not in ("now", "none"):
-        raise ConfigError(f"null_timestamp={null_timestamp!r} is neither 'now' nor 'none'")
+        raise ConfigError(f"null_timestamp must be 'now' or 'none', got {null_timestamp!r}")
     if (value is None) == (schema is None):
-        raise ConfigError("either value= names the column of values, or schema= says which columns they are")
+        raise ConfigError(
+            "specify exactly one of value= (the column that holds the values) and schema= (to build "
+            "values from several columns)"
+        )
     keys: Keys | Literal["json"] | None = None
     if key_schema is not None:
         if key is None:
-            raise ConfigError("key_schema= says what the keys are, and key= has to name their column")
+            raise ConfigError("key_schema= requires key=, the name of the key column")
         of_keys = schema_of(key_schema, topic, of_keys=True)
         keys = "json" if of_keys is None else Keys(of_keys)
     layout = Layout(
@@ -153,8 +156,8 @@ def write_topic(
             _send_all(log, layout, blocks, commit, transaction_timeout_ms or timeout_for(size))
     else:
         raise ConfigError(
-            f"semantics={semantics!r}: a Dataset is written 'exactly-once' or 'at-least-once', because Ray "
-            "may run a task more than once"
+            "semantics must be 'exactly-once' or 'at-least-once', because Ray may run a task more than "
+            f"once; got {semantics!r}"
         )
 
 
@@ -293,7 +296,7 @@ def check_commit(commit: Commit, ds: ray.data.Dataset) -> tuple[str, Offsets]:
     If the offsets are a plain mapping, the start offsets and topic ids are taken from the Dataset.
     """
     if not isinstance(commit, tuple) or len(commit) != 2 or not isinstance(commit[1], Mapping):
-        raise ConfigError(f"commit must be a pair of a group and offsets (see offsets_of), not {commit!r}")
+        raise ConfigError(f"commit must be a pair of a group and offsets (see offsets_of), got {commit!r}")
     group, offsets = commit
     ends = {place_of(place): offset for place, offset in offsets.items()}
     try:

@@ -207,14 +207,19 @@ def read_topic(
     names = [topics] if isinstance(topics, str) else list(topics)
     checked, wanted = check_isolation(isolation), check_columns(columns, schema is not None)
     if on_error == "dead-letters":
-        raise ConfigError("on_error='dead-letters' is for raftlog.stream: a Dataset may run several times")
+        raise ConfigError(
+            "on_error='dead-letters' works only with raftlog.stream, because a Dataset may run several times"
+        )
     typing = typing_of(schema, names, columns, on_error, record_columns, key_schema)
     if log is not None and (archive or cluster) is not None:
-        raise ConfigError("log= names a running cluster, so archive= and cluster= cannot name another one")
+        raise ConfigError(
+            "log= cannot be combined with archive= or cluster=, because it already selects a running cluster"
+        )
     if archive is not None:
         if group is not None:
             raise ConfigError(
-                f"{group=} has its offsets in a running cluster, and archive= reads without one"
+                f"{group=} cannot be combined with archive=, because a group's offsets are available only "
+                "from a running cluster"
             )
         name = cluster or Environment.read().cluster
         archived = io_thread().call(find_archived(archive, name, names, start, end, checked))
@@ -273,7 +278,7 @@ def check_columns(columns: Sequence[str] | None, typed: bool = False) -> list[st
     names = every if columns is None else list(columns)
     unknown = [name for name in names if name not in SCHEMA.names]
     if unknown or not (names or typed):
-        raise ConfigError(f"columns={columns!r}: a topic has the columns {', '.join(SCHEMA.names)}")
+        raise ConfigError(f"columns must be one or more of {', '.join(SCHEMA.names)}, got {columns!r}")
     return names
 
 
@@ -281,7 +286,7 @@ def check_isolation(isolation: str) -> Isolation:
     """Return the isolation level, or raise ConfigError if there is no such level."""
     if isolation == "read_committed" or isolation == "read_uncommitted":
         return isolation  # type: ignore[return-value]
-    raise ConfigError(f"isolation={isolation!r} must be 'read_committed' or 'read_uncommitted'")
+    raise ConfigError(f"isolation must be 'read_committed' or 'read_uncommitted', got {isolation!r}")
 
 
 def offsets_of(ds: ray.data.Dataset) -> Offsets:

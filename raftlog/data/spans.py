@@ -222,9 +222,9 @@ def find_spans(
         if not overtaken:
             raise
         raise OffsetOutOfRange(
-            f"{error.message}: records are gone that group {group!r} has not processed",
+            f"{error.message}: records were removed before group {group!r} processed them",
             **error.details,
-            hint=f"it goes on without them, and no record comes twice, after {_resets(group, overtaken)}",
+            hint=f"to skip them without reading any record twice, call {_resets(group, overtaken)}",
         ) from error
 
 
@@ -258,7 +258,7 @@ async def _resolve_between_gaps(
 
 async def _partitions_of(cluster: ClusterClient, topics: Sequence[str]) -> list[PartitionView]:
     if not topics:
-        raise ConfigError("topics is empty: name at least one topic")
+        raise ConfigError("topics must contain at least one topic")
     names = dict.fromkeys(validate_topic_name(name) for name in topics)
     # Refresh the metadata, because partitions may have been added.
     await cluster.metadata(list(names), timeout=LOOKUP_TIMEOUT_S)
@@ -320,7 +320,9 @@ async def resolve(
         for offset in (low, high):
             if not first <= offset <= last:
                 raise OffsetOutOfRange(
-                    f"{view} has offsets {first} to {last}, not {offset}", start=first, end=last
+                    f"offset {offset} is out of range: {view} has offsets {first} to {last}",
+                    start=first,
+                    end=last,
                 )
         # With a committed offset or a time as a bound, the end may legitimately precede the start.
         moments = name in committed or isinstance(start, datetime) or isinstance(end, datetime)
@@ -343,7 +345,7 @@ def _check_partitions(views: Sequence[Place], *wheres: Where) -> None:
         if isinstance(where, Mapping):
             for place in where:
                 if place not in known:
-                    raise ConfigError(f"{place!r} is not a partition of the topics that are read")
+                    raise ConfigError(f"{place!r} is not a partition of the topics being read")
 
 
 async def _find_offsets(
@@ -372,8 +374,8 @@ async def _find_offsets(
             found.append(where)
         else:
             raise ConfigError(
-                f"{where!r} must be 'earliest', 'latest', an offset, a datetime, or a dict of offsets by "
-                "(topic, partition)"
+                "start and end must be 'earliest', 'latest', an offset, a datetime, or a dict of offsets "
+                f"by (topic, partition), got {where!r}"
             )
     return found
 

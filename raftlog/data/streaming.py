@@ -268,7 +268,7 @@ def stream(
     if max_rows < 1 or max_bytes < 1 or max_seconds <= 0:
         raise ConfigError(f"{max_rows=}, {max_bytes=} and {max_seconds=} must all be above 0")
     if until not in (None, "end"):
-        raise ConfigError(f"until={until!r} must be None or 'end'")
+        raise ConfigError(f"until must be None or 'end', got {until!r}")
     check_ray()
     wanted = check_columns(columns, schema is not None)
     names = [topics] if isinstance(topics, str) else list(topics)

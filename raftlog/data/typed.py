@@ -181,7 +181,8 @@ class TypedValues:
                 made[RAW_KEY] = pc.if_else(keys.is_null(), own["key"], pa.scalar(None, pa.binary()))
             if unfit:
                 logger.warning(
-                    "%s. Records near it that do not fit: %d of %d. Their fields are null, and %s says why",
+                    "%s. In this block, %d of %d records do not match the schema. Their fields are null, "
+                    "and column %s has the reason",
                     _error(table, *min(unfit.items())).message,
                     len(unfit),
                     len(table),
@@ -214,11 +215,11 @@ def _explained(values: pa.ChunkedArray, unfit: dict[int, str]) -> list[pa.Array]
 def _error(table: pa.Table, row: int, reason: str) -> DeserializationError:
     topic, partition, offset = (table.column(name)[row].as_py() for name in _PLACE)
     return DeserializationError(
-        f"{topic}[{partition}] offset {offset} does not fit the schema: {reason}",
+        f"{topic}[{partition}] offset {offset} does not match the schema: {reason}",
         topic=topic,
         partition=partition,
         offset=offset,
-        hint="with on_error='column' such records have the reason in a column",
+        hint="pass on_error='column' to keep such records, with the reason in a column",
     )
 
 
@@ -253,8 +254,8 @@ def values_of(
             given.append(parts[-1])
         elif field.name in schema.required and field.name not in schema.defaults:
             raise ConfigError(
-                f"the schema has a field {field.name!r}, and no column is its; the columns are "
-                f"{', '.join(table.column_names)}"
+                f"the schema requires the field {field.name!r}, but there is no such column; the columns "
+                f"are {', '.join(table.column_names)}"
             )
         else:
             default = schema.defaults.get(field.name, pa.scalar(None, field.type))
@@ -283,7 +284,9 @@ def keys_of(table: pa.Table, name: str, keys: Keys | Literal["json"]) -> pa.Larg
     column = plain_column(table, name)
     if not isinstance(keys, Keys):
         if not pa.types.is_struct(column.type) and column.null_count < len(column):
-            raise InvalidRecord(f"key_schema='json' makes objects of structs, and {name!r} is {column.type}")
+            raise InvalidRecord(
+                f"key_schema='json' requires a struct column, but {name!r} has type {column.type}"
+            )
         keys = Keys(JsonSchema.of_arrow(pa.schema(column.type if column.type.num_fields else [])))
     made = keys.encode(column)
     if RAW_KEY not in table.column_names:
@@ -299,7 +302,10 @@ def _raw_values(table: pa.Table) -> pa.LargeBinaryArray | None:
     if ERROR not in table.column_names or table.column(ERROR).null_count == table.num_rows:
         return None
     if VALUE not in table.column_names:
-        raise InvalidRecord(f"rows have an {ERROR!r} and no {VALUE!r}: leave them out, or keep both columns")
+        raise InvalidRecord(
+            f"some rows have an {ERROR!r}, but there is no {VALUE!r} column: drop these rows, or keep "
+            "both columns"
+        )
     raw = table.column(VALUE).cast(pa.large_binary())
     return _whole(pc.if_else(table.column(ERROR).is_valid(), raw, pa.scalar(None, pa.large_binary())))
 
@@ -320,7 +326,7 @@ def plain_column(table: pa.Table, name: str) -> pa.Array:
             return pa.array(array.to_pylist())
         except (pa.ArrowException, TypeError, ValueError):
             raise InvalidRecord(
-                f"column {name!r} holds {array.type}, of which no value can be made; {KEEP}"
+                f"column {name!r} has type {array.type}, which cannot be encoded; {KEEP}"
             ) from None
     if len(shape) > 1:
         return pa.array([None if each is None else np.asarray(each).tolist() for each in array.to_pylist()])
@@ -346,4 +352,6 @@ def _cast(array: pa.Array, field: pa.Field) -> pa.Array:
     try:
         return array if array.type == field.type else integers_again(array, field.type).cast(field.type)
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError) as error:
-        raise InvalidRecord(f"column {field.name!r} is {array.type}, not {field.type}: {error}") from error
+        raise InvalidRecord(
+            f"cannot cast column {field.name!r} from {array.type} to {field.type}: {error}"
+        ) from error

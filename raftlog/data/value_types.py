@@ -45,13 +45,15 @@ def typing_of(
     """
     if schema is None:
         if record_columns is not None or key_schema is not None:
-            raise ConfigError("record_columns= and key_schema= need a schema=; without one, use columns=")
+            raise ConfigError(
+                "record_columns= and key_schema= require schema=; without a schema, use columns="
+            )
         return None
     if record_columns is None:
         plain = [name for name in SCHEMA.names if name != "value"] if columns is None else columns
         return Typing(schema, topics, plain, on_error, (), key_schema, is_stream)
     if columns is not None:
-        raise ConfigError("record_columns= takes the place of columns=: give one of them")
+        raise ConfigError("record_columns= and columns= are mutually exclusive")
     return Typing(schema, topics, None, on_error, check_record_columns(record_columns), key_schema, is_stream)
 
 
@@ -83,10 +85,12 @@ class Typing:
     ) -> None:
         if on_error not in get_args(OnError):
             raise ConfigError(
-                f"on_error={on_error!r} must be one of {', '.join(map(repr, get_args(OnError)))}"
+                f"on_error must be one of {', '.join(map(repr, get_args(OnError)))}, got {on_error!r}"
             )
         if key_schema is not None and "key" not in (*(columns or ()), *marked):
-            raise ConfigError("key_schema= says what the column 'key' is, and that is not read")
+            raise ConfigError(
+                "key_schema= requires the column 'key' to be read: add it to columns= or record_columns="
+            )
         self._given = {"value": schema} | ({} if key_schema is None else {"key": key_schema})
         self._topics = list(topics) or [""]
         self._columns = None if columns is None else tuple(columns)
@@ -146,9 +150,10 @@ class Typing:
         for field in typed.naming.displaced:
             if self._is_news(field):
                 logger.warning(
-                    "field %r of the values is in column %r of this Dataset. With record_columns=[…] in the "
-                    "place of columns= it has its own name, and the record's columns begin with an "
-                    "underscore. Tables get those names in any case, unless they have been filled with these",
+                    "field %r of the values is in column %r of this Dataset. To keep the field's own "
+                    "name, pass record_columns=[…] instead of columns=; the record's columns then begin "
+                    "with an underscore. Tables always get those names, unless they already use the "
+                    "current ones",
                     field,
                     PREFIX + field,
                 )
@@ -168,7 +173,8 @@ class Typing:
                 )
                 if lost and self._is_news(f"{topic} {lost}"):
                     logger.warning(
-                        "the columns are those of topic %r, so fields %s of %r are left out: read it apart",
+                        "the columns come from topic %r, so the fields %s of topic %r are omitted: read "
+                        "that topic separately",
                         self._topics[0],
                         lost,
                         topic,

@@ -82,7 +82,7 @@ class _Walk:
         if isinstance(schema, list):
             index = self._long()
             if not 0 <= index < len(schema):
-                raise ValueError(f"a union has no type {index}")
+                raise ValueError(f"union index {index} is out of range")
             self.skip(schema[index])
             return
         about = schema if isinstance(schema, Mapping) else {"type": schema}
@@ -95,7 +95,7 @@ class _Walk:
         elif kind in ("bytes", "string", "fixed"):
             size = about["size"] if kind == "fixed" else self._long()
             if size > DECIMAL_BYTES_MAX and about.get("logicalType") == "decimal":
-                raise ValueError(f"a decimal of {size:,} bytes")
+                raise ValueError(f"a decimal of {size:,} bytes is too long")
             self._advance(size)
         elif kind in _WIDTHS:
             self._advance(_WIDTHS[kind])
@@ -109,7 +109,9 @@ class _Walk:
             if id(schema) in self._empty:
                 self._left -= abs(count) * self._empty[id(schema)]
                 if self._left < 0:
-                    raise ValueError(f"its lists have more than {EMPTY_MAX:,} items that take no bytes")
+                    raise ValueError(
+                        f"the value's lists have more than {EMPTY_MAX:,} items that take no bytes"
+                    )
                 continue
             for _ in range(abs(count)):
                 if schema["type"] == "map":
@@ -120,12 +122,12 @@ class _Walk:
         try:
             number, self._at = read_varint(self._body, self._at)
         except IndexError:
-            raise ValueError("it ends within a number") from None
+            raise ValueError("the value ends in the middle of a number") from None
         return number
 
     def _advance(self, size: int) -> None:
         if not 0 <= size <= len(self._body) - self._at:
-            raise ValueError(f"it has no {size:,} bytes at {self._at}")
+            raise ValueError(f"cannot read {size:,} bytes at position {self._at} of the value")
         self._at += size
 
 

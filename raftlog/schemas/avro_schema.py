@@ -74,7 +74,7 @@ class AvroSchema(ValueSchema):
         self._parsed = _parsed(reader)
         whole = _written_out(reader)
         if not _is_record(whole):
-            raise ConfigError(f"{registry!r}: the latest schema is {reader.text[:100]}, and not a record")
+            raise ConfigError(f"{registry!r}: the latest schema must be a record, got {reader.text[:100]}")
         self._column = column_of(whole)
         self.kind = self._column.type
         self.required = frozenset(
@@ -98,7 +98,7 @@ class AvroSchema(ValueSchema):
         reasons: dict[int, str] = {}
         done = 1
         for key, rows in framed.rows.items():
-            writer = "it does not begin with the id of a schema" if key is None else writers[key]
+            writer = "the value does not begin with a schema id" if key is None else writers[key]
             reading = writer if isinstance(writer, str) else _reading(writer, self._reader, self.is_bare)
             if isinstance(reading, str):
                 reasons |= dict.fromkeys(rows.tolist(), reading)
@@ -148,7 +148,9 @@ class AvroSchema(ValueSchema):
                 found.append(value if plain is None else plain(value))
             except Exception as error:  # noqa: BLE001  # of any kind, according to where the bytes are wrong
                 found.append(None)
-                reasons[row] = f"not Avro of schema {writer.id}: {str(error) or type(error).__name__:.300}"
+                reasons[row] = (
+                    f"not valid Avro for schema {writer.id}: {str(error) or type(error).__name__:.300}"
+                )
         columns, too_large = struct_array(found, self.kind)
         return Decoded(columns, reasons | too_large)
 
@@ -168,7 +170,7 @@ class AvroSchema(ValueSchema):
             try:
                 fastavro.schemaless_writer(data, self._parsed, given if avro is None else avro(given))
             except (ValueError, TypeError, KeyError, AttributeError, OverflowError, EOFError) as error:
-                raise InvalidRecord(f"row {row} does not fit the schema: {error}") from error
+                raise InvalidRecord(f"row {row} does not match the schema: {error}") from error
             made.append(data.getvalue())
         return pa.array(made, pa.large_binary())
 
@@ -343,7 +345,9 @@ def _reading(writer: Registered, reader: Registered, is_bare: bool) -> _Reading 
         fast = None
         if _is_record(written):
             if not is_called(written, wanted):
-                return f"schema {writer.id} is of records {written['name']:.200}, not {wanted['name']}"
+                return (
+                    f"schema {writer.id} describes records named {written['name']:.200}, not {wanted['name']}"
+                )
             with suppress(Slow):
                 fast = _Fast(written, wanted)
         column_of(written)  # This call rejects recursive schemas.

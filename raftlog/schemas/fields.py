@@ -68,7 +68,7 @@ def struct_of(children: Sequence[Field]) -> Field:
     for names in ([each.name for each in children], [each.key for each in children]):
         if len(set(names)) < len(names):
             twice = next(name for name in names if names.count(name) > 1)
-            raise ConfigError(f"the schema has two fields {twice!r}")
+            raise ConfigError(f"the schema has two fields named {twice!r}")
     parsed = None
     if children and all(each.parsed is not None for each in children):
         parsed = pa.struct([pa.field(each.key, each.parsed) for each in children])
@@ -111,7 +111,9 @@ def _field_of(name: str, kind: pa.DataType) -> Field:
         return list_of(item)
     if kinds.is_map(kind):
         if not is_bytes_or_text(kind.key_type):
-            raise ConfigError(f"field {name!r} is {kind}, and names in JSON are text")
+            raise ConfigError(
+                f"field {name!r} has type {kind}, but the keys of a JSON object must be strings"
+            )
         return map_of(field_of(kind.key_field), field_of(kind.item_field))
     # Use the plain value type, because each table would number its dictionary differently.
     if kinds.is_dictionary(kind):
@@ -139,7 +141,7 @@ def parsed_type(name: str, kind: pa.DataType) -> pa.DataType | None:
         return pa.string()
     if kinds.is_duration(kind):
         return None
-    raise ConfigError(f"field {name!r} is {kind}, and JSON has nothing for that")
+    raise ConfigError(f"field {name!r} has type {kind}, which JSON cannot represent")
 
 
 def doubtful(array: pa.Array, field: Field) -> Booleans | None:

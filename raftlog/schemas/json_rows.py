@@ -298,7 +298,7 @@ def _moment(parse: Callable[[str], Any]) -> Callable[[Any, str, pa.DataType], An
         try:
             return parse(value)
         except ValueError as error:
-            raise Unfit(f"{where} is no {kind} in the form of ISO 8601") from error
+            raise Unfit(f"{where} is not a valid {kind} in ISO 8601 format") from error
 
     return convert
 
@@ -321,7 +321,7 @@ def _duration(value: Any, where: str, kind: pa.DataType) -> timedelta:
     try:
         return TypeAdapter(timedelta).validate_python(value)
     except ValueError as error:
-        raise Unfit(f"{where} is no duration") from error
+        raise Unfit(f"{where} is not a valid duration") from error
 
 
 def _text(value: Any, where: str, kind: pa.DataType) -> Any:
@@ -330,7 +330,7 @@ def _text(value: Any, where: str, kind: pa.DataType) -> Any:
     try:
         data = value.encode()
     except UnicodeEncodeError as error:
-        raise Unfit(f"{where} has half a character") from error
+        raise Unfit(f"{where} contains an unpaired surrogate") from error
     return data if pa.types.is_binary(kind) or pa.types.is_large_binary(kind) else value
 
 

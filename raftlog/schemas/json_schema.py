@@ -103,7 +103,7 @@ class JsonSchema(ValueSchema):
                 try:
                     self._decode_one(texts[row].as_py())
                 except Unfit as error:
-                    raise InvalidRecord(f"row {row} does not fit the schema: {error}") from error
+                    raise InvalidRecord(f"row {row} does not match the schema: {error}") from error
         return texts
 
 

@@ -52,7 +52,7 @@ def _texts(array: pa.Array, field: Field) -> pa.LargeStringArray:
     if kinds.is_floating(kind):
         if pc.any(pc.invert(pc.is_finite(array))).as_py():
             raise InvalidRecord(
-                f"{field.name or 'a list'} has a number that JSON lacks: NaN or an infinite one"
+                f"{field.name or 'a list'} contains NaN or infinity, which JSON cannot represent"
             )
         return array.cast(TEXT)
     if kinds.is_boolean(kind) or kinds.is_integer(kind):
@@ -115,7 +115,9 @@ def _as_text(array: pa.Array, field: Field) -> pa.LargeStringArray:
     try:
         return array.cast(TEXT)
     except pa.ArrowInvalid as error:
-        raise InvalidRecord(f"{field.name or 'a list'} has bytes that are no UTF-8: JSON is text") from error
+        raise InvalidRecord(
+            f"{field.name or 'a list'} has bytes that are not valid UTF-8, which JSON requires"
+        ) from error
 
 
 def _quoted(texts: pa.LargeStringArray) -> pa.LargeStringArray:
@@ -137,5 +139,5 @@ def _checked(texts: pa.Array, field: Field) -> pa.LargeStringArray:
         try:
             None if text is None else json.loads(text)
         except ValueError as error:
-            raise InvalidRecord(f"{field.name} has texts of JSON, and {text[:100]!r} is none") from error
+            raise InvalidRecord(f"{field.name} must contain JSON text, got {text[:100]!r}") from error
     return texts.cast(TEXT)

@@ -58,7 +58,7 @@ def _numbers(keys: pa.BinaryArray, kind: pa.DataType) -> tuple[pa.Array, dict[in
     size = struct.calcsize(_NUMBERS[kind])
     given = keys.to_pylist()
     reasons = {
-        row: f"it has {len(key)} bytes, and {kind} has {size}"
+        row: f"expected {size} bytes for {kind}, got {len(key)}"
         for row, key in enumerate(given)
         if len(key) != size
     }
@@ -112,7 +112,7 @@ class Keys:
         try:
             present = column.drop_null().cast(self.type)
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError) as error:
-            raise InvalidRecord(f"the keys are {column.type}, not {self.type}: {error}") from error
+            raise InvalidRecord(f"cannot cast the keys from {column.type} to {self.type}: {error}") from error
         if self.schema.is_bare:
             present = pa.StructArray.from_arrays([present], fields=[self.schema.kind.field(0)])
         made = self.schema.encode(present) if len(present) else pa.array([], pa.large_binary())

@@ -66,7 +66,9 @@ def schema_of_model(model: type[BaseModel]) -> JsonSchema:
     reader = _Reader()
     root = reader.field(model.__pydantic_core_schema__, model.__name__)
     if not pa.types.is_struct(root.type):
-        raise ConfigError(f"{model.__name__} is {root.type}, and a record needs named fields")
+        raise ConfigError(
+            f"{model.__name__} must have named fields to describe a record, but it is {root.type}"
+        )
     return JsonSchema(
         root, _decode_with(model, root), not reader.forbids_more, made_from=(schema_of_model, (model,))
     )
@@ -269,7 +271,10 @@ class _Reader:
 
     def _guarded(self, ref: str, node: Node, where: str) -> Field:
         if ref in self._within:
-            raise ConfigError(f"{where} contains itself, and columns cannot: read it without a schema")
+            raise ConfigError(
+                f"{where} contains itself, and recursive types cannot be represented as columns: read "
+                "it without a schema"
+            )
         self._within.append(ref)
         try:
             return self.field(node, where)

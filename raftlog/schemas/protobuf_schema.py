@@ -81,7 +81,7 @@ class ProtobufSchema(ValueSchema):
             for row in rows[wrong].tolist():
                 if self._attempt(bodies.slice(row, 1)) is None:
                     refused[row], reasons[row] = True, self._reason(bodies[row].as_py())
-            ensure(len(reasons) > before, "what is right alone is right with others")
+            ensure(len(reasons) > before, "a batch was rejected although each of its values decodes alone")
         if not refused.any():
             return Decoded(found, {})
         places = np.zeros(len(values), np.int64)
@@ -104,8 +104,8 @@ class ProtobufSchema(ValueSchema):
         try:
             self._message.FromString(body)
         except DecodeError as error:
-            return f"not Protobuf of {self._descriptor.full_name}: {error}"
-        return "it has a value that has no place in a column"
+            return f"not a valid Protobuf {self._descriptor.full_name}: {error}"
+        return "the message has a value that its column cannot hold"
 
     def encode(self, columns: pa.StructArray) -> pa.LargeBinaryArray:
         """See :meth:`ValueSchema.encode`."""
@@ -114,7 +114,7 @@ class ProtobufSchema(ValueSchema):
             name = self.kind.field(number).name
             if part.null_count and name in self.required:
                 row = int(np.flatnonzero(part.is_null().to_numpy(zero_copy_only=False))[0])
-                raise InvalidRecord(f"row {row} does not fit the schema: {name} is null")
+                raise InvalidRecord(f"row {row} does not match the schema: {name} is null")
         batch = pa.RecordBatch.from_arrays(parts, schema=pa.schema(list(self.kind)))
         made = self._handler.record_batch_to_array(batch).cast(pa.large_binary())
         if self._schema_id is None:
@@ -145,13 +145,14 @@ def _without_ids(values: pa.BinaryArray, place: list[int]) -> tuple[pa.BinaryArr
         found, size = _read_place(values[row].as_py(), ID_BYTES)
         skipped[row] = size
         if found != place:
-            reasons[row] = f"it is message {found} of its schema, not {place}"
+            reasons[row] = f"expected message {place} of the schema, got message {found}"
     if place != [0]:
         reasons |= dict.fromkeys(
-            np.flatnonzero(has_id & is_short).tolist(), f"it is message [0] of its schema, not {place}"
+            np.flatnonzero(has_id & is_short).tolist(),
+            f"expected message {place} of the schema, got message [0]",
         )
     reasons |= dict.fromkeys(
-        np.flatnonzero(has_id & ~long_enough).tolist(), "it ends within the id of its schema"
+        np.flatnonzero(has_id & ~long_enough).tolist(), "the value ends in the middle of its schema id"
     )
     cuts = np.empty(2 * len(values) + 1, np.int32)
     cuts[::2] = bounds

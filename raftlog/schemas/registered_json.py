@@ -61,7 +61,9 @@ class RegisteredJson(JsonSchema):
         ) as error:
             raise ConfigError(f"schema {registered.id} cannot be used: {error!s:.300}") from error
         if not pa.types.is_struct(root.type):
-            raise ConfigError(f"schema {registered.id} is {registered.text[:100]}: no object with properties")
+            raise ConfigError(
+                f"schema {registered.id} must describe an object with properties, got {registered.text[:100]}"
+            )
         super().__init__(root, made_from=(RegisteredJson, (registered,)))
         self._id = registered.id
         self._validator = validator(whole, registry=known)
@@ -72,7 +74,9 @@ class RegisteredJson(JsonSchema):
         texts, large = super().encode(columns), pa.large_binary()
         for row, text in enumerate(texts.to_pylist()):
             for error in self._validator.iter_errors(json.loads(text)):
-                raise InvalidRecord(f"row {row} does not fit the schema: {error.json_path}: {error.message}")
+                raise InvalidRecord(
+                    f"row {row} does not match the schema: {error.json_path}: {error.message}"
+                )
         before = pa.scalar(b"\0" + self._id.to_bytes(4, "big"), large)
         return pc.binary_join_element_wise(before, texts, pa.scalar(b"", large))
 

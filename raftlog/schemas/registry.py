@@ -117,7 +117,8 @@ class Connection:
             from confluent_kafka.schema_registry import SchemaRegistryClient
         except ImportError as error:
             raise ConfigError(
-                f"schemas of a registry need more packages ({error}): pip install 'raftlog[schemas]'"
+                f"reading from a schema registry needs more packages ({error}): pip install "
+                "'raftlog[schemas]'"
             ) from error
         self._where = shown_address(url)
         self._url = url
@@ -164,8 +165,9 @@ class Connection:
                 found[key] = misses[key][1]
             else:
                 found[key] = (
-                    f"schema {key} is no version of subject {subject!r}, and registry {self._where} is not "
-                    f"asked for others now: values have named {MISSES_MAX} that it does not have"
+                    f"schema {key} is not a version of subject {subject!r}, and other lookups in registry "
+                    f"{self._where} are paused, because values have referred to {MISSES_MAX} schemas that "
+                    "it does not have"
                 )
         return found
 
@@ -224,20 +226,19 @@ class Connection:
             status = error.http_status_code
             if status in (_NOT_LOGGED_IN, _FORBIDDEN):
                 raise PermissionDenied(
-                    f"registry {self._where} refuses {what} ({status}): its URL may have a login, as in "
-                    "http://user:password@host",
+                    f"registry {self._where} denied access to {what} ({status}): you can put credentials "
+                    "in its URL, as in http://user:password@host",
                     status=status,
                 ) from None
             code = error.error_code if isinstance(error.error_code, int) else 0
             if status in _NOT_FOUND and (code // 100 == status or (may_lack_path and code == status)):
                 raise UnknownSchema(f"registry {self._where} has no {what}") from None
             raise ConnectionLost(
-                f"registry {self._where} does not answer for {what}: {status} "
-                f"{self._said(error.error_message)}"
+                f"registry {self._where} failed to return {what}: {status} {self._said(error.error_message)}"
             ) from None
         except Exception as error:  # noqa: BLE001  # of its HTTP library, which differs from release to release
             raise ConnectionLost(
-                f"registry {self._where} does not answer: {self._said(error) or type(error).__name__}"
+                f"registry {self._where} does not respond: {self._said(error) or type(error).__name__}"
             ) from None
 
     def _said(self, error: object) -> str:
@@ -261,8 +262,8 @@ def _with_login_apart(url: str, settings: dict[str, Any]) -> dict[str, Any]:
     urls = [each for each in parts if each is not None]
     if len(urls) < len(parts):
         raise ValueError(
-            "a URL is like http://user:password@host:8081, with %2F, %3F, %23 and %2C for / ? # and a comma "
-            "in the login, and %40 for @ behind it"
+            "the URL must look like http://user:password@host:8081, with %2F, %3F, %23 and %2C for / ? # "
+            "and a comma in the credentials, and %40 for any @ after them"
         )
     login = urls[0]["login"]
     # If both are given, pass them on unchanged: the client rejects two logins.

@@ -153,18 +153,18 @@ def _check(value: Any) -> None:
     inference.
     """
     if not isinstance(value, dict):
-        raise Unfit("it is no object")
+        raise Unfit("the value is not an object")
     if len(value) > FIELDS_MAX:
-        raise Unfit(f"it has {len(value)} fields: name a schema")
+        raise Unfit(f"the object has {len(value)} fields, too many to infer columns: specify a schema")
     level: list[Any] = [value]
     for _ in range(DEPTH_MAX):
         if any(_HALF.search(name) for each in level if isinstance(each, dict) for name in each):
-            raise Unfit("a name has half a character")
+            raise Unfit("a field name contains an unpaired surrogate")
         inner = (one for each in level for one in (each.values() if isinstance(each, dict) else each))
         level = [each for each in inner if isinstance(each, dict | list)]
         if not level:
             return
-    raise Unfit("it is nested too deeply")
+    raise Unfit("the value is nested too deeply")
 
 
 def _known(shape: Shape) -> Any:

@@ -149,7 +149,7 @@ def test_what_was_removed_since_a_dataset_was_created_is_no_end_of_it(tmp_path: 
     (span,) = spans_in(left, "orders")
     old = replace(span, volumes=(), newest=NewestRecords((Place("tails/gone", 0, 100),), ()))
     assert numbers(read_archive([old])) == [*range(span.start, 200)]
-    with pytest.raises(OffsetOutOfRange, match=f"has offsets {span.start} to 200 now, and not all from 0"):
+    with pytest.raises(OffsetOutOfRange, match=f"now has offsets {span.start} to 200, but the read needs 0"):
         read_archive([replace(old, start=0)])
 
 
@@ -211,7 +211,9 @@ def test_bounds_by_offset(archive: str) -> None:
     spans = spans_in(archive, "orders", start=10, end={("orders", 1): 20})
     assert [(span.start, span.end) for span in spans] == [(10, COUNT), (10, 20)]
     assert numbers(read_archive(spans[1:])) == [*range(10, 20)]
-    with pytest.raises(OffsetOutOfRange, match=f"orders\\[0\\] has offsets 0 to {COUNT}, not 301"):
+    with pytest.raises(
+        OffsetOutOfRange, match=f"301 is out of range: orders\\[0\\] has offsets 0 to {COUNT}"
+    ):
         spans_in(archive, "orders", start=301)
 
 
@@ -234,9 +236,11 @@ def test_a_dataset_without_a_cluster(archive: str) -> None:
 def test_errors_say_what_there_is(archive: str, tmp_path: Path) -> None:
     with pytest.raises(UnknownTopic, match=r"no topic 'order' .*it has empty, orders, prices"):
         spans_in(archive, "order")
-    with pytest.raises(DataNotFound, match=r"nothing of a cluster 'default' .*it has sim: name one with"):
+    with pytest.raises(
+        DataNotFound, match=r"no data for cluster 'default' .*it contains sim: choose one with"
+    ):
         source.read_topic("orders", archive=archive)
-    with pytest.raises(DataNotFound, match=r"sim is the folder of a single cluster .*the one above it"):
+    with pytest.raises(DataNotFound, match=r"sim is the folder of a single cluster.*its parent folder"):
         source.read_topic("orders", archive=f"{archive}/sim")
     with pytest.raises(DataNotFound, match="there is no cluster in"):
         source.read_topic("orders", archive=tmp_path.as_uri())

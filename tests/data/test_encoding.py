@@ -138,7 +138,7 @@ def test_large_values_make_several_batches() -> None:
         ({"x": [b""]}, {}, ConfigError, "the columns are x"),
         ({"v": [b""], "p": [4]}, {"partition": "p"}, UnknownPartition, "0 to 3"),
         ({"v": [b""], "p": pa.array([None], pa.int32())}, {"partition": "p"}, UnknownPartition, "None"),
-        ({"v": [b""], "p": ["0"]}, {"partition": "p"}, InvalidRecord, "partitions are integers"),
+        ({"v": [b""], "p": ["0"]}, {"partition": "p"}, InvalidRecord, "must hold integers"),
         ({"v": [b"x" * 5000]}, {"bytes_max": 4096}, RecordTooLarge, "4096"),
     ],
 )

@@ -57,12 +57,12 @@ def test_fields_have_their_own_names(log, topic, caplog) -> None:
     assert rows["value"].to_pylist() == [20.5, None, 1.0, None]
     assert rows["_tombstone"].to_pylist() == [False, True, False, False]
     (said,) = [each.getMessage() for each in caplog.records if each.name == "raftlog.data"]
-    assert said.startswith("readings[0] offset 3 does not fit the schema: not JSON")
+    assert said.startswith("readings[0] offset 3 does not match the schema: not JSON")
 
 
 def test_plain_names_stay_with_a_warning(log, topic, caplog) -> None:
     assert read(log, topic)[0].column_names == [*USUAL, "value_timestamp", "value_value", "_error", "_value"]
-    assert caplog.text.count("With record_columns=[…]") == 2
+    assert caplog.text.count("pass record_columns=[…]") == 2
 
 
 @pytest.mark.parametrize("key_schema", ["json", pa.schema({"id": pa.int64()})])
@@ -89,7 +89,7 @@ def test_typed_keys_and_tombstones_are_written_as_they_were(log, topic, key_sche
     ],
 )
 def test_arguments_that_do_not_go_together(schema, columns, options) -> None:
-    with pytest.raises(ConfigError, match=r"record_columns=|key_schema="):
+    with pytest.raises(ConfigError, match=r"record_columns(=| must be)|key_schema="):
         typing_of(schema, ["t"], columns, "column", **options)
 
 

@@ -101,7 +101,7 @@ def test_a_group_begins_where_it_is(log: raftlog.Log) -> None:
     assert second.start == 7
     assert positions(log, "readers", [("ours", 0), ("ours", 1)]) == {("ours", 1): 7}
     log.commit_offsets("readers", {("ours", 1): 10_000})
-    with pytest.raises(OffsetOutOfRange, match="not 10000"):
+    with pytest.raises(OffsetOutOfRange, match="offset 10000 is out of range"):
         spans_of(log, "ours", group="readers")
 
 
@@ -141,7 +141,7 @@ def test_what_is_refused(log: raftlog.Log, arguments: dict[str, Any], error: typ
 def test_no_topic(log: raftlog.Log) -> None:
     with pytest.raises(UnknownTopic):
         spans_of(log, "nowhere")
-    with pytest.raises(ConfigError, match="topics is empty"):
+    with pytest.raises(ConfigError, match="at least one topic"):
         spans_of(log)
 
 

@@ -89,7 +89,7 @@ def test_other_columns_may_be_chosen_and_the_value_kept(log: raftlog.Log, topic:
 
 def test_a_record_that_does_not_fit_may_be_an_error(log: raftlog.Log, topic: str) -> None:
     with pytest.raises(
-        DeserializationError, match=r"typed\[0\] offset 2 does not fit the schema: id:"
+        DeserializationError, match=r"typed\[0\] offset 2 does not match the schema: id:"
     ) as raised:
         read(log, topic, Order, on_error="raise")
     assert (raised.value.topic, raised.value.partition, raised.value.offset) == ("typed", 0, 2)
@@ -175,11 +175,11 @@ def test_columns_are_made_to_fit_or_refused() -> None:
     assert write(pa.table({"id": pa.array([1], pa.int8())}), Order) == [
         (None, b'{"id":1,"amount":0,"timestamp":null}')
     ]
-    with pytest.raises(ConfigError, match="has a field 'id', and no column is its; the columns are x"):
+    with pytest.raises(ConfigError, match=r"requires the field 'id', but .*; the columns are x"):
         write(pa.table({"x": [1]}), Order)
-    with pytest.raises(InvalidRecord, match="column 'id' is string, not int64"):
+    with pytest.raises(InvalidRecord, match="cannot cast column 'id' from string to int64"):
         write(pa.table({"id": ["x"]}), Order)
-    with pytest.raises(InvalidRecord, match="rows have an '_error' and no '_value'"):
+    with pytest.raises(InvalidRecord, match="rows have an '_error', but there is no '_value'"):
         write(pa.table({"id": [1], "_error": ["x"]}), Order)
 
 
@@ -208,7 +208,7 @@ def test_null_among_integers_that_were_numpys() -> None:
         (None, None),
     ]
     with pytest.raises(
-        InvalidRecord, match=r"lose digits in a double; map_batches\(…, batch_format='pyarrow'"
+        InvalidRecord, match=r"lose digits in a double; use map_batches\(…, batch_format='pyarrow'"
     ):
         write(pa.table({"id": [2.0**53, float("nan")]}), Order)
 
@@ -216,7 +216,7 @@ def test_null_among_integers_that_were_numpys() -> None:
 def test_columns_without_any_value_and_with_objects() -> None:
     assert write(pa.table({"a": pa.nulls(1)}), "json") == [(None, b'{"a":null}')]
     table = BlockAccessor.batch_to_arrow_block({"a": np.array([{1, 2}, object], object)})
-    with pytest.raises(InvalidRecord, match=r"column 'a' holds .*, of which no value can be made"):
+    with pytest.raises(InvalidRecord, match=r"column 'a' has type .*, which cannot be encoded"):
         write(table, "json")
 
 
@@ -225,7 +225,9 @@ def test_what_is_no_schema(wrong: Any) -> None:
     with pytest.raises(ConfigError, match="must be a pydantic model"):
         schema_of(wrong, "t")
     way: Literal["column"] = "skip"  # type: ignore[assignment]
-    with pytest.raises(ConfigError, match="on_error='skip' must be one of 'column', 'raise', 'dead-letters'"):
+    with pytest.raises(
+        ConfigError, match="on_error must be one of 'column', 'raise', 'dead-letters', got 'skip'"
+    ):
         Typing(Order, ["t"], [], way)
 
 
@@ -235,7 +237,9 @@ class Clashing(BaseModel):
 
 
 def test_two_fields_in_one_column() -> None:
-    with pytest.raises(ConfigError, match="two fields of the schema would be in column 'value_key'"):
+    with pytest.raises(
+        ConfigError, match="two fields of the schema would both get the column name 'value_key'"
+    ):
         Typing(Clashing, ["t"], [], "column")
 
 
@@ -252,7 +256,7 @@ def test_from_topic_to_topic_on_ray(log: raftlog.Log, topic: str) -> None:
         raftlog.write_topic(
             good, "typed-copy", schema=Order, key="key", commit=("typed", raftlog.offsets_of(batch)), log=log
         )
-    with pytest.raises(ConfigError, match=r"is for raftlog\.stream"):
+    with pytest.raises(ConfigError, match=r"works only with raftlog\.stream"):
         raftlog.read_topic(topic, schema=Order, on_error="dead-letters", log=log)
     rest = raftlog.stream(topic, group="rest", schema=Order, on_error="dead-letters", until="end", log=log)
     assert [row["offset"] for batch in rest for row in batch.sort("offset").take_all()] == [0, 1, 3]

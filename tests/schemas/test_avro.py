@@ -172,7 +172,7 @@ def test_a_bad_value_costs_itself_and_moves_no_row(subject: Fixture) -> None:
     columns, reasons = decode(subject.of_topic(), *values)
     assert sorted(reasons) == [5, 300, 301, 700, 999]
     assert "1 bytes are left over" in reasons[5]
-    assert reasons[301] == reasons[999] == "it does not begin with the id of a schema"
+    assert reasons[301] == reasons[999] == "the value does not begin with a schema id"
     assert "has no schema 77" in reasons[700]
     assert [row and row["id"] for row in columns.to_pylist()] == [
         None if each in reasons else each for each in range(1000)
@@ -243,12 +243,12 @@ def test_what_cannot_be_columns_or_is_not_there(subject: Fixture) -> None:
     with pytest.raises(ConfigError, match="contains itself"):
         subject.of_topic()
     subject.register("string")
-    with pytest.raises(ConfigError, match="not a record"):
+    with pytest.raises(ConfigError, match="must be a record"):
         subject.of_topic()
 
 
 def test_a_row_that_does_not_fit_is_not_written(subject: Fixture) -> None:
     subject.register(record(id="long"))
     schema = subject.of_topic()
-    with pytest.raises(InvalidRecord, match="row 1 does not fit the schema"):
+    with pytest.raises(InvalidRecord, match="row 1 does not match the schema"):
         schema.encode(pa.array([{"id": 1}, {"id": None}], schema.kind))

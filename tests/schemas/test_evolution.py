@@ -54,7 +54,7 @@ def read(registry, written, value, latest):
 
 
 def test_a_record_of_another_name_does_not_fit(registry) -> None:
-    assert "is of records Cancelled, not Created" in read(
+    assert "describes records named Cancelled, not Created" in read(
         registry, record("Cancelled"), {"id": 1}, record("Created")
     )
 
@@ -70,7 +70,7 @@ def test_names_of_inner_records_count(registry) -> None:
     written, latest = (
         record("Order", {"name": "by", "type": ["null", record(name)]}) for name in ("Cat", "Dog")
     )
-    assert "not Avro of schema" in read(registry, written, {"id": 1, "by": {"id": 2}}, latest)
+    assert "not valid Avro for schema" in read(registry, written, {"id": 1, "by": {"id": 2}}, latest)
 
 
 @pytest.mark.parametrize("slow", [False, True])
@@ -188,5 +188,5 @@ def test_json_schema(registry) -> None:
 )
 def test_json_schemas_without_columns(registry, schema) -> None:
     register(registry, schema, "JSON")
-    with pytest.raises(ConfigError, match=r"cannot be used|no object with properties"):
+    with pytest.raises(ConfigError, match=r"cannot be used|must describe an object with properties"):
         schema_of(registry, "t")

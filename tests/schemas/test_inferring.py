@@ -52,7 +52,7 @@ def test_different_types_become_json_and_names_that_are_data_a_map() -> None:
 
 def test_values_that_are_no_objects() -> None:
     assert infer_schema([]).kind == pa.struct([])
-    with pytest.raises(ConfigError, match="no record has an object of JSON"):
+    with pytest.raises(ConfigError, match="no record contains a JSON object"):
         infer_schema([b"\x00\x01", b"7"])
 
 

@@ -138,8 +138,8 @@ def test_a_row_stays_its_row_whatever_the_others_are() -> None:
         (b'{"id":1,"where":{"no":1}}', "where.city is missing"),
         (b'{"id":1,"where":{"city":"x","no":300}}', "where.no does not fit into int8"),
         (b'{"id":1,"tags":["a",1]}', "tags[1] is a number, not string"),
-        (b'{"id":1,"at":"soon"}', "at is no timestamp[us, tz=UTC] in the form of ISO 8601"),
-        (b'{"id":1,"name":"\\ud800"}', "name has half a character"),
+        (b'{"id":1,"at":"soon"}', "at is not a valid timestamp[us, tz=UTC] in ISO 8601 format"),
+        (b'{"id":1,"name":"\\ud800"}', "name contains an unpaired surrogate"),
         (b'{"id":1,"more":' + b"[" * 100_000 + b"]" * 100_000 + b"}", ""),
     ],
 )
@@ -225,17 +225,17 @@ def test_what_cannot_be_written_is_refused() -> None:
         "day": "2026-01-02",
         "tags": ['"\\\n\x01ü', None],
     }
-    with pytest.raises(InvalidRecord, match="row 0 does not fit the schema: id is null"):
+    with pytest.raises(InvalidRecord, match="row 0 does not match the schema: id is null"):
         encode(id=None)
-    with pytest.raises(InvalidRecord, match="size has a number that JSON lacks"):
+    with pytest.raises(InvalidRecord, match="size contains NaN or infinity"):
         encode(size=float("nan"))
 
 
 def test_a_schema_that_json_lacks() -> None:
     for kind in (pa.map_(pa.int64(), pa.string()), pa.month_day_nano_interval()):
-        with pytest.raises(ConfigError, match="field 'x' is "):
+        with pytest.raises(ConfigError, match="field 'x' has type "):
             JsonSchema.of_arrow(pa.schema({"x": kind}))
-    with pytest.raises(ConfigError, match="two fields 'x'"):
+    with pytest.raises(ConfigError, match="two fields named 'x'"):
         JsonSchema.of_arrow(pa.schema([pa.field("x", pa.int8())] * 2))
 
 

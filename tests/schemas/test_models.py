@@ -222,7 +222,7 @@ class Tree(BaseModel):
 def test_models_without_columns() -> None:
     with pytest.raises(ConfigError, match="Tree contains itself"):
         schema_of_model(Tree)
-    with pytest.raises(ConfigError, match="a record needs named fields"):
+    with pytest.raises(ConfigError, match="must have named fields"):
         schema_of_model(pydantic.RootModel[int])
 
 

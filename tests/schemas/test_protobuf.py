@@ -121,8 +121,8 @@ def test_a_bad_value_costs_itself() -> None:
     values[999] = b"\0\0"
     rows, reasons = decode(schema, *values)
     assert sorted(reasons) == [3, 400, 401, 999]
-    assert reasons[3].startswith("not Protobuf of shop.Order")
-    assert reasons[401] == "it is message [0] of its schema, not [1]"
+    assert reasons[3].startswith("not a valid Protobuf shop.Order")
+    assert reasons[401] == "expected message [1] of the schema, got message [0]"
     assert [row and row["id"] for row in rows] == [None if n in reasons else n for n in range(1000)]
 
 
@@ -135,7 +135,7 @@ def test_what_was_read_is_written_as_it_was() -> None:
     written = schema.encode(columns)
     assert written.to_pylist()[0][:7] == b"\0" + number.to_bytes(4, "big") + b"\2\2"
     assert schema.decode(written.cast(pa.binary())).columns.equals(columns)
-    with pytest.raises(InvalidRecord, match="row 0 does not fit the schema: id is null"):
+    with pytest.raises(InvalidRecord, match="row 0 does not match the schema: id is null"):
         schema.encode(pa.array([ROW | {"id": None}], schema.kind))
-    with pytest.raises(ConfigError, match=r"is PROTOBUF: name the generated class"):
+    with pytest.raises(ConfigError, match=r"is PROTOBUF: pass its generated message class"):
         schema_of(Registry("mock://protobuf"), "t")

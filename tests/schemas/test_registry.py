@@ -92,15 +92,15 @@ def test_with_the_right_login(port: int) -> None:
 def test_errors_name_the_cause_and_hide_the_login(port: int) -> None:
     url = f"http://ada:s3cret@127.0.0.1:{port}"
     where = f"registry http://…@127.0.0.1:{port}"
-    assert f"{where} refuses subject 't-value' (401): its URL may have a login" in refusal(
+    assert f"{where} denied access to subject 't-value' (401): you can put credentials in its URL" in refusal(
         url.replace("ada:", "eve:"), "t", PermissionDenied
     )
     assert f"{where} has no subject 'other-value'" in refusal(url, "other", ConfigError)
-    assert f"{where} does not answer" in refusal(url, "slow", ConnectionLost, timeout=0.2)
+    assert f"{where} does not respond" in refusal(url, "slow", ConnectionLost, timeout=0.2)
     assert "500 no disk for …" in refusal(url, "broken", ConnectionLost)
     with ThreadingHTTPServer(("127.0.0.1", 0), Answers) as closed:
         away = closed.server_port
-    assert "does not answer" in refusal(f"http://ada:s3cret@127.0.0.1:{away}", "t", ConnectionLost)
+    assert "does not respond" in refusal(f"http://ada:s3cret@127.0.0.1:{away}", "t", ConnectionLost)
     assert "registry ftp://…@x" in refusal("ftp://ada:s3cret@x", "t", ConfigError)
 
 
@@ -114,7 +114,7 @@ def test_the_login_is_in_no_log(port: int, caplog: pytest.LogCaptureFixture) -> 
 def test_a_value_that_names_a_forbidden_schema_costs_its_row(port: int) -> None:
     schema = schema_of(Registry(f"http://ada:s3cret@127.0.0.1:{port}"), "t")
     reasons = schema.decode(pa.array([b"\0\0\0\0\x07"], pa.binary())).reasons
-    assert "refuses schema 7 (403)" in reasons[0]
+    assert "denied access to schema 7 (403)" in reasons[0]
 
 
 def test_the_latest_schema_is_asked_for_each_time(port: int) -> None:
@@ -125,7 +125,7 @@ def test_the_latest_schema_is_asked_for_each_time(port: int) -> None:
 def test_only_the_registry_says_that_there_is_no_such_schema(port: int) -> None:
     schema = schema_of(Registry(f"http://ada:s3cret@127.0.0.1:{port}"), "t")
     for number in (8, 9):
-        with pytest.raises(ConnectionLost, match=f"does not answer for schema {number}: 404"):
+        with pytest.raises(ConnectionLost, match=f"failed to return schema {number}: 404"):
             schema.decode(pa.array([b"\0" + number.to_bytes(4, "big")], pa.binary()))
     reasons = schema.decode(pa.array([b"\0\0\0\0\x06", b"\0\xff\xff\xff\xff"], pa.binary())).reasons
     assert ["has no schema" in each for each in reasons.values()] == [True, True]

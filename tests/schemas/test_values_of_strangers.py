@@ -75,7 +75,7 @@ def test_a_long_decimal_is_not_computed(subject) -> None:
     right = written(number, schema, {"note": "x" * 5000, "price": Decimal(7)})
     columns, reasons = decode(subject.of_topic(), right, named(number, b"\0" + varint(9000) + 9000 * b"\1"))
     assert columns[0].as_py()["price"] == 7
-    assert reasons == {1: f"not Avro of schema {number}: a decimal of 9,000 bytes"}
+    assert reasons == {1: f"not valid Avro for schema {number}: a decimal of 9,000 bytes is too long"}
 
 
 def test_a_value_may_name_any_schema_of_the_registry(subject) -> None:
@@ -88,7 +88,7 @@ def test_a_value_may_name_any_schema_of_the_registry(subject) -> None:
         "cannot be used": Schema("{", "AVRO"),
         "contains itself": Schema(json.dumps(record(next=["null", "Order"])), "AVRO"),
         "more than 100,000 fields": Schema(json.dumps(doubling), "AVRO"),
-        "not Avro of schema": Schema('"string"', "AVRO"),
+        "not valid Avro for schema": Schema('"string"', "AVRO"),
     }
     values = [named(subject.client.register_schema("other", each), b"\0") for each in others.values()]
     right = written(subject.register(PAYMENT), PAYMENT, {"user": "ann", "amount": 5})
@@ -112,7 +112,7 @@ def test_unknown_ids_cost_few_requests_and_hide_no_version(subject, monkeypatch)
     columns, reasons = decode(schema, *unknown, written(first, old, value), written(latest, PAYMENT, value))
     assert (columns.to_pylist()[500:], len(reasons)) == ([value, value], 500)
     assert "has no schema" in reasons[0]
-    assert "is no version of subject 't-value'" in reasons[499]
+    assert "is not a version of subject 't-value'" in reasons[499]
     newer = subject.register(PAYMENT | {"doc": "newer"})
     assert newer in asked, "it was named before it existed"
     others = [named(each) for each in range(1000, 1500)]

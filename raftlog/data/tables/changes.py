@@ -117,14 +117,17 @@ class Keyed:
             rows = self._with_keys_of_records(rows, deletes, target)
         for name in self.key if len(rows) else ():
             if name not in rows.column_names:
-                raise ConfigError(f"key= names {name!r}, and the rows have {', '.join(rows.column_names)}")
+                raise ConfigError(
+                    f"key= names the column {name!r}, but the rows only have {', '.join(rows.column_names)}"
+                )
             if kinds.is_nested(rows.column(name).type):
                 raise ConfigError(
-                    f"key= names {name!r}, which holds {rows.column(name).type}: name its fields"
+                    f"key= names the column {name!r}, which has the nested type {rows.column(name).type}: "
+                    "name its fields instead"
                 )
             if rows.column(name).null_count:
                 _refuse_unfit(rows.filter(rows.column(name).is_null()))
-                raise InvalidRecord(f"column {name!r} is of the key, and is null in some rows")
+                raise InvalidRecord(f"key column {name!r} must not be null, but is null in some rows")
         return self.stored(rows, added), deletes
 
     def stored(self, rows: pa.Table, added: Sequence[str]) -> pa.Table:
@@ -164,8 +167,9 @@ class Keyed:
             rows = rows.append_column(TOMBSTONE, rows.column("value").is_null())
         if self.delete not in rows.column_names or not kinds.is_boolean(rows.column(self.delete).type):
             raise ConfigError(
-                f"the rows have no boolean column {self.delete!r} that says which of them delete their key",
-                hint="let transformations keep it, name another one with delete=, or say delete=None",
+                f"the rows have no boolean column {self.delete!r} to mark deletes",
+                hint="keep that column in your transformations, name another one with delete=, or pass "
+                "delete=None",
             )
         found: np.ndarray = rows.column(self.delete).fill_null(False).to_numpy()
         return found
@@ -201,14 +205,14 @@ def keyed_by(key: str | Sequence[str] | None, delete: str | None, changes: str) 
     appends.
     """
     if changes not in ("rows", "debezium"):
-        raise ConfigError(f"{changes=} must be 'rows' or 'debezium'")
+        raise ConfigError(f"changes must be 'rows' or 'debezium', got {changes!r}")
     if key is None:
         if changes != "rows" or delete not in (TOMBSTONE, None):
-            raise ConfigError("changes= and delete= need key=, the columns that tell rows apart")
+            raise ConfigError("changes= and delete= require key=, the columns that identify a row")
         return None
     names = (key,) if isinstance(key, str) else tuple(dict.fromkeys(key))
     if not names or not all(isinstance(name, str) for name in names):
-        raise ConfigError(f"{key=} must name at least one column")
+        raise ConfigError(f"key must name at least one column, got {key!r}")
     return Keyed(names, delete, changes == "debezium")
 
 
@@ -238,8 +242,9 @@ def _warn_of_other_keys(rows: pa.Table, name: str) -> None:
         column = rows.column(name)
         if pc.any(pc.not_equal(column, _like(rows.column(RECORD_KEY), column))).as_py():
             logger.warning(
-                "the keys of the records are not column %r, so their tombstones would miss its rows. Read "
-                "keys with key_schema=, write with key=%r, or say delete=None if there are no tombstones",
+                "the record keys differ from column %r, so tombstones would not delete the right rows. "
+                "Read keys with key_schema=, write with key=%r, or pass delete=None if there are no "
+                "tombstones",
                 name,
                 RECORD_KEY,
             )
@@ -259,7 +264,7 @@ def _completed(
             raise pa.ArrowInvalid("they differ in other records")
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
         raise InvalidRecord(
-            f"a tombstone has only the key of its record, and that is not column {name!r}: {error}",
+            f"a tombstone has only a record key, but the record keys do not match column {name!r}: {error}",
             hint=f"read keys with key_schema=, or write with key={RECORD_KEY!r}",
         ) from error
     return pc.if_else(where, pc.coalesce(column, keys), column)
@@ -268,8 +273,8 @@ def _completed(
 def _refuse_unfit(rows: pa.Table) -> None:
     if _ERROR in rows.column_names and len(reasons := rows.column(_ERROR).drop_null()):
         raise InvalidRecord(
-            f"a record does not fit its schema, so nobody knows what it changes: {reasons[0]}",
-            hint="on_error='dead-letters' sets such records aside",
+            f"a record does not match its schema, so its change cannot be applied: {reasons[0]}",
+            hint="pass on_error='dead-letters' to set such records aside",
         )
 
 
@@ -310,12 +315,12 @@ def _of_debezium(events: pa.Table, key: Sequence[str]) -> tuple[pa.Table, np.nda
         columns = _of_both(columns, wrapped) if "op" in columns else wrapped
     if "op" not in columns:
         if any(not name.startswith("_") and name not in RECORD.names for name in columns):
-            raise ConfigError(f"Debezium's events have a column 'op', and these have {', '.join(columns)}")
+            raise ConfigError(f"Debezium events must have a column 'op', but these have {', '.join(columns)}")
         return pa.table({}), np.zeros(0, bool)
     operations = columns["op"].cast(pa.string())
     if unknown := set(operations.unique().to_pylist()) - {*_UPSERTS, "d", "m", None}:
         raise InvalidRecord(
-            f"Debezium's operation {min(unknown)!r} is not applied to tables",
+            f"the Debezium operation {min(unknown)!r} cannot be applied to tables",
             hint="after a truncation ('t'), empty the table and filter these events out",
         )
     deletes = pc.equal(operations, "d").fill_null(False)

@@ -45,10 +45,12 @@ def creation_of(create: bool | pa.Schema, partition_by: str | Sequence[str]) -> 
     """
     columns = (partition_by,) if isinstance(partition_by, str) else tuple(partition_by)
     if not isinstance(create, bool | pa.Schema):
-        raise ConfigError(f"{create=} must be True, False or a pyarrow.Schema")
+        raise ConfigError(f"create must be True, False or a pyarrow.Schema, got {create!r}")
     if create is False:
         if columns:
-            raise ConfigError("partition_by= needs create=: a table that exists says how it is partitioned")
+            raise ConfigError(
+                "partition_by= requires create=, because an existing table keeps its own partitioning"
+            )
         return None
     return Creation(None if create is True else create, columns)
 
@@ -58,8 +60,8 @@ def check_partitioning(columns: Sequence[str], schema: pa.Schema) -> None:
     for name in columns:
         if name not in schema.names and name.partition(".")[0] not in schema.names:
             raise ConfigError(
-                f"partition_by= names {name!r}, and the table would have {', '.join(schema.names)}",
-                hint="a column that is null in all first rows needs create= with a schema",
+                f"partition_by= names {name!r}, but the table would only have {', '.join(schema.names)}",
+                hint="if the column is null in all of the first rows, pass a schema as create=",
             )
 
 

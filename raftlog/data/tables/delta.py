@@ -43,8 +43,8 @@ except ImportError as error:
 
 if tuple(map(int, version("deltalake").split(".")[:2])) < (1, 6):
     raise ConfigError(
-        "Delta tables need deltalake 1.6 or newer, which commits offsets with the rows: "
-        "pip install 'raftlog[data,tables]'"
+        "Delta tables need deltalake 1.6 or newer, which commits offsets with the rows: pip install "
+        "'raftlog[data,tables]'"
     )
 
 if TYPE_CHECKING:
@@ -133,12 +133,12 @@ class DeltaLog:
         try:
             return self._attempts.repeat(attempt, what, seconds, _REFUSALS)
         except GaveUp as gave_up:
-            raise ConnectionLost(f"the store of {self} does not answer ({gave_up})") from gave_up
+            raise ConnectionLost(f"the store of {self} does not respond ({gave_up})") from gave_up
 
     def _load(self) -> DeltaTable:
         if (table := self._find()) is None:
             raise TransactionAborted(
-                f"{self} was dropped while its rows were written", hint="run the pipeline again"
+                f"{self} was dropped while its rows were being written", hint="run the pipeline again"
             )
         return table
 
@@ -149,8 +149,8 @@ class DeltaLog:
             if self._creation is not None:
                 return None
             raise ConfigError(
-                f"there is no Delta {self}: deltalake.DeltaTable.create(…, schema=…) creates it, and so does "
-                "create=True"
+                f"there is no Delta {self}: pass create=True, or create it with "
+                "deltalake.DeltaTable.create(…, schema=…)"
             ) from error
         rules = [name for name in table.metadata().configuration if name.startswith("delta.constraints.")]
         rules += [
@@ -158,7 +158,8 @@ class DeltaLog:
         ]
         if rules:
             raise ConfigError(
-                f"{self} has rules that are not applied to rows of pipelines: {', '.join(rules)}"
+                f"cannot write to {self}, because it has rules that raftlog does not enforce: "
+                f"{', '.join(rules)}"
             )
         return table
 
@@ -197,10 +198,10 @@ class DeltaLog:
                 table.load_as_version(datetime.fromtimestamp(int(said["datetime"]) / 1000, UTC))
         except (DeltaError, KeyError, ValueError) as error:
             raise ConfigError(
-                f"{self} was restored in version {commit['version']}, and its log does not say how far group "
-                f"{step.pipeline!r} was then: {shown_error(error)}",
-                hint="go on with another group, and with start={(topic, partition): offset} behind the last "
-                "records that the table has; or with the same group and a table that is made anew",
+                f"{self} was restored in version {commit['version']}, but its log does not have the "
+                f"offsets of group {step.pipeline!r} for the restored version: {shown_error(error)}",
+                hint="continue with another group and with start={(topic, partition): offset} set after "
+                "the last records in the table, or recreate the table and keep the group",
             ) from error
         return table
 
@@ -230,7 +231,7 @@ class DeltaLog:
                 return
             if str(table.metadata().id) != written.table_id:
                 raise TransactionAborted(
-                    f"{self} was created anew while its rows were written: nothing was committed",
+                    f"{self} was recreated while its rows were being written: nothing was committed",
                     hint="run the pipeline again",
                 )
             transactions = []
@@ -245,7 +246,7 @@ class DeltaLog:
                 _commit(table, written, properties)
             except CommitFailedError as error:
                 if self._load().version() < tried[-1]:
-                    raise ConfigError(f"{self} takes no such commit: {shown_error(error)}") from error
+                    raise ConfigError(f"{self} rejected the commit: {shown_error(error)}") from error
                 raise  # Another writer committed first, so retry.
             except Exception as error:
                 in_doubt = in_doubt or not isinstance(error, _REFUSALS)
@@ -256,8 +257,8 @@ class DeltaLog:
         except GaveUp as gave_up:
             if in_doubt:
                 raise CommitInDoubt(
-                    f"{self}: its store does not say whether the rows are there ({gave_up})",
-                    hint="run the pipeline again: it goes on where the table is",
+                    f"{self}: the store did not confirm whether the rows were committed ({gave_up})",
+                    hint="run the pipeline again: it resumes from the table's offsets",
                 ) from gave_up
             raise Busy(f"{self}: nothing could be committed ({gave_up})") from gave_up
 
@@ -280,8 +281,8 @@ class DeltaLog:
             except Exception as error:  # noqa: BLE001 - deltalake has no class for what it refuses
                 raise ConfigError(
                     f"{self} cannot have the columns of these rows ({_listed(schema)}): {shown_error(error)}",
-                    hint="cast or rename them. Delta's names ignore case, it has no times of day and no "
-                    "durations, and a column keeps its type",
+                    hint="cast or rename them: in Delta, column names are case-insensitive, there are no "
+                    "time-of-day or duration types, and a column's type cannot change",
                 ) from None
 
         self._ask(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S)

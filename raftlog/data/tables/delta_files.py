@@ -61,7 +61,8 @@ class DeltaFiles(DeltaDatasink):
                 rows.column(name).cast(pa.large_string())
             except pa.ArrowInvalid as error:
                 raise InvalidRecord(
-                    f"column {name!r} has bytes that are no UTF-8, and Delta's partitions are texts"
+                    f"partition column {name!r} has bytes that are not valid UTF-8, but Delta's partition "
+                    "values must be strings"
                 ) from error
         # Use a fresh id, because Ray would give every attempt the same file names. An attempt that was
         # presumed dead could then overwrite a file that is already in the table.
@@ -79,15 +80,15 @@ class DeltaFiles(DeltaDatasink):
         """
         if names := self._partitions_of_bytes():
             raise ConfigError(
-                f"key= cannot be used for a Delta table that is partitioned by the bytes of {names[0]!r}: "
-                "deltalake would change them",
-                hint="partition by a column of texts",
+                "key= cannot be used for a Delta table that is partitioned by the binary column "
+                f"{names[0]!r}, because deltalake would alter its values",
+                hint="partition by a string column",
             )
         for name in set(self.partition_columns) & set(changes.deleted.column_names):
             if "" in changes.rows.column(name).unique().to_pylist():
                 raise InvalidRecord(
-                    f"column {name!r} is of the key, and is empty in some rows: for Delta that is null in a "
-                    "column by which it partitions"
+                    f"key column {name!r} is empty in some rows, but Delta stores an empty value in a "
+                    "partition column as null"
                 )
         return Written([], self._table_id, changes)
 

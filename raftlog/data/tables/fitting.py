@@ -39,18 +39,20 @@ def fit(rows: pa.Table, target: pa.Schema) -> pa.Table:
             continue
         try:
             if _changes(field.type, wanted):
-                raise pa.ArrowTypeError("that would change what the values mean; cast the column yourself")
+                raise pa.ArrowTypeError(
+                    "a cast would change the meaning of the values; cast the column yourself"
+                )
             column = _cast(integers_again(rows.column(number), wanted), wanted)
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError) as error:
             raise InvalidRecord(
-                f"column {field.name!r} holds {field.type}, and the table has {wanted} there: {error}"
+                f"column {field.name!r} has type {field.type}, but the table expects {wanted}: {error}"
             ) from error
         rows = rows.set_column(number, pa.field(field.name, wanted), column)
     # Check required columns here, because some file writers do not, and a null there makes the table
     # unreadable.
     for field in target:
         if not field.nullable and (field.name not in rows.column_names or rows.column(field.name).null_count):
-            raise InvalidRecord(f"column {field.name!r} of the table is required, and is null in some rows")
+            raise InvalidRecord(f"column {field.name!r} of the table is required, but is null in some rows")
     return rows
 
 
@@ -102,15 +104,15 @@ def _check_rounding(given: pa.ChunkedArray, cast: pa.ChunkedArray) -> None:
         _check_rounding(_as_pairs(given), _as_pairs(cast))
     elif kinds.is_timestamp(given.type) and kinds.is_date(cast.type):
         if not cast.cast(given.type).equals(given):
-            raise pa.ArrowInvalid("a time is no day")
+            raise pa.ArrowInvalid("a timestamp has a time of day, which a date cannot hold")
     elif kinds.is_decimal(given.type) and kinds.is_floating(cast.type):
         if not cast.cast(pa.string()).cast(given.type).equals(given):
-            raise pa.ArrowInvalid("a number has more digits; round the column yourself")
+            raise pa.ArrowInvalid("a number would lose digits; round the column yourself")
     elif kinds.is_floating(given.type) and (kinds.is_decimal(cast.type) or kinds.is_floating(cast.type)):
         back = (cast.cast(pa.string()) if kinds.is_decimal(cast.type) else cast).cast(given.type)
         rounded = given.filter(pc.and_not(pc.not_equal(back, given), pc.is_nan(given)))
         if len(rounded):
-            raise pa.ArrowInvalid(f"{rounded[0]} has more digits; round the column yourself")
+            raise pa.ArrowInvalid(f"{rounded[0]} would lose digits; round the column yourself")
 
 
 def _as_pairs(maps: pa.ChunkedArray) -> pa.ChunkedArray:

@@ -131,7 +131,7 @@ class IcebergTable:
         creation: Creation | None = None,
     ) -> None:
         if not isinstance(branch, str) or not branch:
-            raise ConfigError(f"{branch=} must be the name of a branch")
+            raise ConfigError(f"branch must be the name of a branch, got {branch!r}")
         self.name = name
         self.branch = branch
         self._catalog = _catalog_of(catalog)
@@ -158,12 +158,12 @@ class IcebergTable:
         try:
             return self._attempts.repeat(attempt, what, seconds, REFUSALS)
         except GaveUp as gave_up:
-            raise ConnectionLost(f"the catalog of {self} does not answer ({gave_up})") from gave_up
+            raise ConnectionLost(f"the catalog of {self} does not respond ({gave_up})") from gave_up
 
     def _load(self) -> Table:
         if (table := self._find()) is None:
             raise TransactionAborted(
-                f"{self} was dropped while its rows were written", hint="run the pipeline again"
+                f"{self} was dropped while its rows were being written", hint="run the pipeline again"
             )
         return table
 
@@ -174,13 +174,16 @@ class IcebergTable:
             if self._creation is not None:
                 return None
             raise ConfigError(
-                f"there is no {self}: catalog.create_table({self.name!r}, schema=…) creates it, and so does "
-                "create=True"
+                f"there is no {self}: pass create=True, or create it with "
+                f"catalog.create_table({self.name!r}, schema=…)"
             ) from error
         if table.format_version > 2:
-            raise ConfigError(f"{self} has format version {table.format_version}; pyiceberg writes 1 and 2")
+            raise ConfigError(
+                f"{self} has format version {table.format_version}, but pyiceberg writes only versions "
+                "1 and 2"
+            )
         if (ref := table.metadata.refs.get(self.branch)) is not None and ref.snapshot_ref_type != "branch":
-            raise ConfigError(f"{self.branch!r} is a tag of table {self.name}, and not a branch")
+            raise ConfigError(f"{self.branch!r} is a tag of table {self.name}, not a branch")
         return table
 
     def positions(self, step: Step) -> Positions:
@@ -237,8 +240,8 @@ class IcebergTable:
         except GaveUp as gave_up:
             if in_doubt:
                 raise CommitInDoubt(
-                    f"{self}: its catalog does not say whether the rows are there ({gave_up})",
-                    hint="run the pipeline again: it goes on where the table is",
+                    f"{self}: the catalog did not confirm whether the rows were committed ({gave_up})",
+                    hint="run the pipeline again: it resumes from the table's offsets",
                 ) from gave_up
             raise Busy(f"{self}: nothing could be committed ({gave_up})") from gave_up
 
@@ -299,8 +302,8 @@ class IcebergTable:
         is_same = (metadata.table_uuid, metadata.default_spec_id) == (then.table_uuid, then.default_spec_id)
         if not is_same or not set(then.schema().field_ids) <= set(metadata.schema().field_ids):
             raise TransactionAborted(
-                f"{self} was created or partitioned anew, or has lost columns, while its rows were written: "
-                "nothing was committed",
+                f"{self} was recreated, was repartitioned or lost columns while its rows were being "
+                "written: nothing was committed",
                 hint="run the pipeline again",
             )
 
@@ -358,5 +361,5 @@ def _create(catalog: Catalog, name: str, schema: pa.Schema, partition_by: Sequen
                 spec.add_field(column, transform)
         _check_names(txn.table_metadata)
     except (TypeError, ValueError, UnsupportedPyArrowTypeException) as error:
-        raise ConfigError(f"table {name} cannot be made for these rows: {error}") from error
+        raise ConfigError(f"cannot create table {name} for these rows: {error}") from error
     txn.commit_transaction()

@@ -55,7 +55,9 @@ class IcebergFiles:
         try:
             return ATTEMPTS.repeat(write, f"write files of table {self._name}", LOAD_TIMEOUT_S, _REFUSALS)
         except GaveUp as gave_up:
-            raise ConnectionLost(f"the store of table {self._name} takes no files ({gave_up})") from gave_up
+            raise ConnectionLost(
+                f"cannot write files to the store of table {self._name} ({gave_up})"
+            ) from gave_up
 
     def written(self, files: list[Any]) -> Written:
         return Written(files, self._table_metadata)

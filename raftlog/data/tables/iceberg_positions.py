@@ -50,8 +50,8 @@ IN_MANIFEST_LIST: Final = "manifest-list"
 list.
 """
 _ANOTHER_GROUP: Final = (
-    "go on with another group, and with start={(topic, partition): offset} behind the last records that the "
-    "table has; or with the same group and a table that is made anew"
+    "continue with another group and with start={(topic, partition): offset} set after the last records "
+    "in the table, or recreate the table and keep the group"
 )
 
 
@@ -134,8 +134,8 @@ class Keeper:
             return Positions()
         if history.is_whole or head is None:
             raise ConfigError(
-                f"{self.name} was rolled back to before the first rows of group {self.pipeline!r}, and does "
-                "not say where that has to begin",
+                f"{self.name} was rolled back to before the first rows of group {self.pipeline!r}, so the "
+                "offsets at which to resume are unknown",
                 hint=_ANOTHER_GROUP,
             )
         self._check_unproven(table.metadata, kept, head)
@@ -180,7 +180,9 @@ class Keeper:
                 hint=f"if rows were only deleted, set the table's property {vouched!r} to "
                 f"'{kept.snapshot}'. If it was rolled back, {_ANOTHER_GROUP}",
             )
-        logger.warning("%s. It goes on behind them, which is right unless they were rolled back", unknown)
+        logger.warning(
+            "%s. Resuming after those rows, which is correct unless they were rolled back", unknown
+        )
 
 
 def head_of(metadata: TableMetadata, branch: str) -> Snapshot | None:

@@ -160,8 +160,8 @@ class ParquetFolder:
         except GaveUp as gave_up:
             if in_doubt:
                 raise CommitInDoubt(
-                    f"{self}: its store does not say whether the rows are there ({gave_up})",
-                    hint="run the pipeline again: it goes on where the folder is",
+                    f"{self}: the store did not confirm whether the rows were committed ({gave_up})",
+                    hint="run the pipeline again: it resumes from the folder's offsets",
                 ) from gave_up
             raise Busy(f"{self}: nothing could be committed ({gave_up})") from gave_up
 
@@ -189,7 +189,7 @@ class ParquetFolder:
         try:
             return self._attempts.repeat(question, f"read {self}", LOAD_TIMEOUT_S, (ValueError,))
         except GaveUp as gave_up:
-            raise ConnectionLost(f"the store of {self} does not answer ({gave_up})") from gave_up
+            raise ConnectionLost(f"the store of {self} does not respond ({gave_up})") from gave_up
 
     def _newest(self, folder: str) -> tuple[int, Positions]:
         """Return the number of the newest manifest (0 if there is none), and the offsets that it records."""

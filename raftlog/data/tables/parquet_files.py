@@ -132,9 +132,11 @@ def write_parquet(
 ) -> None:
     """Write a Dataset to a folder of Parquet files. See :func:`raftlog.write_parquet`."""
     if unknown := options.keys() & {"key", "delete", "changes", "partition_by", "branch"}:
-        raise ConfigError(f"{min(unknown)}= is for tables: write_parquet only adds files to a folder")
+        raise ConfigError(
+            f"{min(unknown)}= is only for Iceberg and Delta tables: write_parquet only adds files to a folder"
+        )
     if not isinstance(create, pa.Schema | None):
-        raise ConfigError(f"{create=} must be a pyarrow.Schema: a folder is made in any case")
+        raise ConfigError(f"create must be a pyarrow.Schema (the folder is always created), got {create!r}")
     pipeline = None if commit is None else commit[0]
     write_table(
         ds, ParquetTarget(ParquetFolder(folder), pipeline, create or pa.schema([]), options), commit, log

@@ -255,9 +255,9 @@ class TasksTarget(Generic[W]):
 
     def _add(self, schema: pa.Schema, added: list[pa.Schema]) -> None:
         if schema in added:
-            raise ConfigError(f"{self} has not taken the columns that these rows have: {schema}")
+            raise ConfigError(f"{self} still lacks these columns after they were added: {schema}")
         added.append(schema)
-        logger.info("%s gets the columns that these rows have: %s", self, ", ".join(schema.names))
+        logger.info("adding the rows' new columns to %s: %s", self, ", ".join(schema.names))
         self._table.add_columns(schema)
 
     def append(self, written: W | Unmade, step: Step | None) -> None:
@@ -290,7 +290,7 @@ def schema_for(fields: Sequence[pa.Field]) -> pa.Schema:
         schemas = [pa.schema([each]) for each in dict.fromkeys(fields)]
         return pa.unify_schemas([pa.schema([]), *schemas], promote_options="permissive")
     except (pa.ArrowInvalid, pa.ArrowTypeError) as error:
-        raise InvalidRecord(f"a new column has types that do not go together: {error}") from error
+        raise InvalidRecord(f"a new column has incompatible types: {error}") from error
 
 
 @contextlib.contextmanager

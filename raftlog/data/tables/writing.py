@@ -161,8 +161,9 @@ class _Write:
                 raise
             raise StaleOffsets(
                 stale.message,
-                hint="the tables of this group are at different offsets, and materialized rows cannot begin "
-                "elsewhere: run it once without materialize(), and each table goes on where it is",
+                hint="the tables of this group are at different offsets, and a materialized Dataset "
+                "cannot be moved: run the pipeline once without materialize(), so that each table "
+                "resumes from its own offsets",
             ) from None
         self._warn_of_late_start()
         step = replace(step, starts={**step.starts, **self._passed})
@@ -238,9 +239,12 @@ class _Write:
                 raise OffsetOutOfRange(
                     f"{gone}, which the topic no longer has",
                     start=first,
-                    hint=f"after {reset} the same group goes on without them, and no record comes twice",
+                    hint=f"to skip them without writing any record twice, run {reset} and keep using the "
+                    "same group",
                 )
-            logger.warning("%s, which are gone. It goes on where group %r was set", gone, self._group)
+            logger.warning(
+                "%s, which are gone. Resuming from the offsets to which group %r was reset", gone, self._group
+            )
             self._begins[name], passed[self._place(name)] = first, at
         return passed
 
@@ -265,14 +269,20 @@ class _Write:
         for source in self._movable:
             read = source.offsets.starts
             if starts := {name: at for name, at in self._begins.items() if read.get(name, at) != at}:
-                logger.info("%r goes on where %s is, not the group: %s", self._group, self._target, starts)
+                logger.info(
+                    "group %r resumes from the offsets of %s instead of its own: %s",
+                    self._group,
+                    self._target,
+                    starts,
+                )
                 source.begin_at(self._log, starts)
                 write_earlier_dead_letters(self._log, source, read)
                 offsets = offsets | source.offsets
             for name, lost in source.lost.items():
                 logger.warning(
-                    "%s has records %d to %d of %s[%d], which the topic has lost with its brokers' disks. It "
-                    "goes on behind them, and misses nothing. Delete them there, too, if nobody may see them",
+                    "%s has records %d to %d of %s[%d], which the topic lost with its brokers' disks. The "
+                    "table continues after them and misses nothing. If they must not be visible, delete "
+                    "them from the table too",
                     self._target,
                     lost.start,
                     lost.stop - 1,
@@ -289,8 +299,8 @@ class _Write:
             for extent in each.tables.values()
         ):
             logger.warning(
-                "%s begins where group %r is, without the records that have gone to other tables before. If "
-                "it is to have them, make it anew and give it a group of its own",
+                "%s starts at the offsets of group %r, without the records that went to other tables "
+                "earlier. To include them, recreate the table and give it its own group",
                 self._target,
                 self._group,
             )
@@ -347,4 +357,6 @@ def _let_follow(log: Log, group: str, offsets: Mapping[Any, tuple[int, str]]) ->
     try:
         log.commit_offsets(group, offsets)
     except RaftlogError as error:
-        logger.warning("group %r stays behind its table for now: %s", group, error)
+        logger.warning(
+            "cannot commit the offsets of group %r, which lags behind its table for now: %s", group, error
+        )

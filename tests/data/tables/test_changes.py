@@ -49,11 +49,15 @@ def test_a_tombstone_has_the_key_of_its_record(key: Any) -> None:
     ("rows", "error", "text"),
     [
         ([{"id": 1}], ConfigError, "no boolean column '_tombstone'"),
-        ([{"name": "a", "_tombstone": False}], ConfigError, "names 'id'"),
+        ([{"name": "a", "_tombstone": False}], ConfigError, "names the column 'id'"),
         ([{"id": None, "_tombstone": False}], InvalidRecord, "is null in some rows"),
         ([{"id": None, "_tombstone": False, "_error": "no JSON"}], InvalidRecord, "no JSON"),
         ([{"id": 1, "_key": b"7"}, {"_key": b"8", "_tombstone": True}], InvalidRecord, "differ in other"),
-        ([{"id": 1, "_key": b"a"}, {"_key": b"b", "_tombstone": True}], InvalidRecord, "not column 'id'"),
+        (
+            [{"id": 1, "_key": b"a"}, {"_key": b"b", "_tombstone": True}],
+            InvalidRecord,
+            "do not match column 'id'",
+        ),
     ],
 )
 def test_what_is_no_change(rows: Any, error: Any, text: str) -> None:

@@ -156,7 +156,7 @@ def test_others_commit_all_the_time(uri: str, hooks: list[Any]) -> None:
 def test_a_table_that_was_made_anew(uri: str) -> None:
     files = written(uri, range(10))
     DeltaTable.create(uri, pa.schema([("number", pa.int64())]), mode="overwrite")
-    with pytest.raises(TransactionAborted, match="created anew"):
+    with pytest.raises(TransactionAborted, match="was recreated"):
         DeltaLog(uri).append(files, step(0, 10))
 
 

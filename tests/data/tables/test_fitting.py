@@ -62,7 +62,7 @@ def test_what_fits_without_loss(column: str, values: pa.Array) -> None:
 def test_what_would_lose_something_is_refused(column: str, values: Any) -> None:
     if column == "name":  # bytes are no text, also if they might be
         values = pa.array(values, pa.binary())
-    with pytest.raises(InvalidRecord, match=f"column '{column}' holds"):
+    with pytest.raises(InvalidRecord, match=f"column '{column}' has type"):
         fit(pa.table({column: values}), TABLE)
 
 
@@ -117,7 +117,7 @@ def test_decimals_are_not_rounded() -> None:
         fitted = fit(pa.table({"due": values}), table)["due"].to_pylist()
         assert fitted == [each and Decimal(str(each)) for each in values]
     for rows in ({"due": [1.005]}, {"items": [[{"due": 1.005}]]}):
-        with pytest.raises(InvalidRecord, match=r"1\.005 has more digits"):
+        with pytest.raises(InvalidRecord, match=r"1\.005 would lose digits"):
             fit(pa.table(rows), table)
     with pytest.raises(InvalidRecord):
         fit(pa.table({"due": [10**9]}), table)
@@ -159,7 +159,7 @@ def test_items_of_maps_lose_neither_fields_nor_digits() -> None:
     assert fit(rows, extended(before, rows.schema)).to_pylist() == rows.to_pylist()
     money = in_map(Decimal("1.25"), pa.decimal128(10, 2))
     assert fit(in_map(1.25, pa.float64()), money.schema) == money
-    with pytest.raises(InvalidRecord, match="more digits"):
+    with pytest.raises(InvalidRecord, match="would lose digits"):
         fit(in_map(1.005, pa.float64()), money.schema)
 
 
@@ -178,5 +178,5 @@ def test_decimals_become_floats_with_the_same_digits(wrap: Any) -> None:
             fit(pa.table({"it": [wrap(Decimal(each)) for each in texts[some]]}), wanted.schema)
             == wanted[some]
         )
-    with pytest.raises(InvalidRecord, match="more digits"):
+    with pytest.raises(InvalidRecord, match="would lose digits"):
         fit(pa.table({"it": [wrap(Decimal("12345678901234567.89"))]}), wanted.schema)

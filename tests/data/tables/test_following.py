@@ -129,7 +129,7 @@ def test_a_table_made_anew_begins_where_it_did(pipeline: Pipeline, caplog: pytes
     pipeline.fill(range(10, 15), partitions=1)
     pipeline.run("tomorrow")
     assert pipeline.numbers("tomorrow") == [*range(10, 15)], "another name begins where the group is"
-    assert "without the records that have gone to other tables" in caplog.text
+    assert "without the records that went to other tables" in caplog.text
 
 
 def test_an_idle_stream_finds_a_rollback(pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,9 +166,9 @@ def test_retention_overtakes_the_group(pipeline: Pipeline) -> None:
     pipeline.run("a", "b")
     send(pipeline, 0, range(10, 20))
     pipeline.log.delete_records(pipeline.name, {(pipeline.name, 0): 15})
-    with pytest.raises(OffsetOutOfRange, match="has not processed") as raised:
+    with pytest.raises(OffsetOutOfRange, match=r"were removed before group .* processed them") as raised:
         pipeline.run("a", "b")
-    eval(str(raised.value.hint).partition("after ")[2], {"log": pipeline.log})
+    eval(str(raised.value.hint).partition("call ")[2], {"log": pipeline.log})
     pipeline.run("a", "b")
     assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(10), *range(15, 20), *range(100, 110)]
 

@@ -258,7 +258,7 @@ def test_a_table_that_was_made_anew_takes_no_files_of_the_former(catalog: Hooked
     rows = written(table, range(10))
     catalog.drop_table(NAME)
     catalog.create_table(NAME, schema=pa.schema([("other", pa.int64()), ("number", pa.int64())]))
-    with pytest.raises(TransactionAborted, match="created or partitioned anew"):
+    with pytest.raises(TransactionAborted, match="was recreated, was repartitioned"):
         table.append(rows, step(0, 10))
 
 
@@ -297,7 +297,7 @@ def test_a_table_gains_columns(catalog: HookedCatalog) -> None:
 
 
 def test_errors_of_who_names_no_table(catalog: HookedCatalog) -> None:
-    with pytest.raises(ConfigError, match=r"there is no table shop\.bills: catalog\.create_table"):
+    with pytest.raises(ConfigError, match=r"there is no table shop\.bills: .*catalog\.create_table"):
         IcebergTable("shop.bills", catalog).load()
 
 

@@ -98,7 +98,7 @@ def test_a_history_that_proves_nothing(catalog: HookedCatalog, caplog: pytest.Lo
     assert (position(catalog), caplog.text) == (30, "")
     forget_metadata(catalog)
     assert position(catalog) == 30
-    assert "right unless they were rolled back" in caplog.text
+    assert "correct unless they were rolled back" in caplog.text
     catalog.load_table(NAME).delete("number < 5")
     with pytest.raises(ConfigError, match="25 rows instead of 30") as raised:
         position(catalog)
@@ -223,7 +223,7 @@ def test_rows_are_replaced_as_the_table_is_at_the_commit(catalog: HookedCatalog)
 
 
 @pytest.mark.parametrize(
-    ("by", "error"), [("day(nothing)", "names 'nothing'"), ("day(number)", "cannot be made")]
+    ("by", "error"), [("day(nothing)", "names 'nothing'"), ("day(number)", "cannot create table")]
 )
 def test_a_table_that_cannot_be_made(catalog: HookedCatalog, by: str, error: str) -> None:
     table = IcebergTable("shop.new", catalog, patient(), creation=Creation(None, (by,)))

@@ -155,7 +155,7 @@ def test_parquet_files_can_be_read_together(tmp_path: Path) -> None:
     lake = Lake("parquet", tmp_path)
     lake.write(ray.data.from_arrow([pa.table({"n": [1], "x": [2]}), pa.table({"n": [2], "x": [2.5]})]))
     lake.write(ray.data.from_arrow(pa.table({"x": [3], "n": [3.0]})))
-    with pytest.raises(InvalidRecord, match="column 'n' holds double"):
+    with pytest.raises(InvalidRecord, match="column 'n' has type double"):
         lake.write(ray.data.from_arrow(pa.table({"n": [3.5]})))
     rows = pyarrow.parquet.read_table(raftlog.parquet_files(lake.name)).sort_by("n")
     assert rows.to_pydict() == {"n": [1, 2, 3], "x": [2.0, 2.5, 3.0]}

@@ -158,9 +158,9 @@ def test_bytes_are_not_changed_by_partitions(feed: Feed) -> None:
         feed.lake.write(rows, create=True, partition_by="region", **options)
 
     write(b"eu")
-    with pytest.raises(InvalidRecord, match="no UTF-8"):
+    with pytest.raises(InvalidRecord, match="not valid UTF-8"):
         write(b"\xff")
-    with pytest.raises(ConfigError, match="partitioned by the bytes"):
+    with pytest.raises(ConfigError, match="partitioned by the binary column"):
         write(b"eu", key="id", delete=None)
     assert feed.lake.rows("id", "region") == [(1, b"eu")]
 
@@ -179,7 +179,7 @@ def test_fields_of_several_types_have_only_numbers_later(feed: Feed) -> None:
 @kinds("delta")
 def test_keys_that_tombstones_would_miss(feed: Feed, caplog: pytest.LogCaptureFixture) -> None:
     for key in (b"a", None, b'"a"'):
-        assert "tombstones would miss" not in caplog.text
+        assert "tombstones would not delete" not in caplog.text
         feed.send('{"id": "a"}', key=key)
         feed.run(key="id")
-    assert "tombstones would miss" in caplog.text
+    assert "tombstones would not delete" in caplog.text

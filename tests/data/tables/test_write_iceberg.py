@@ -123,6 +123,6 @@ def test_errors(log: raftlog.Log, catalog: HookedCatalog) -> None:
     text = ds.map_batches(lambda batch: {"number": ["a"] * len(batch["value"])})
     text.context.max_errored_blocks = -1  # Ray would leave them out
     commit = ("wrong", raftlog.offsets_of(ds))
-    with pytest.raises(InvalidRecord, match="column 'number' holds"):
+    with pytest.raises(InvalidRecord, match="column 'number' has type"):
         raftlog.write_iceberg(text, NAME, catalog=catalog, commit=commit, log=log)
     assert (numbers(catalog), position(catalog, "wrong")) == ([], None)

@@ -56,6 +56,6 @@ def test_a_stream_ends_there(
 def test_what_does_not_fit_a_delta_table(log: raftlog.Log, tmp_path: Path) -> None:
     where = str(tmp_path / "lake")
     DeltaTable.create(where, pa.schema([("number", pa.int32())]))
-    with pytest.raises(InvalidRecord, match="column 'number' holds"):
+    with pytest.raises(InvalidRecord, match="column 'number' has type"):
         raftlog.write_delta(ray.data.from_items([{"number": 2**40}]), where)
     assert DeltaTable(where).version() == 0
