@@ -199,7 +199,7 @@ async def newest_cut(bucket: Bucket) -> Cut | None:
         name = found[-1].name
         with suppress(FileNotFoundError):  # The object has just been removed, or the listing was stale.
             return await read_cut(bucket, name)
-    raise ArchiveUnavailable(f"{bucket.url}/{name} is listed, and is not there")
+    raise ArchiveUnavailable(f"{bucket.url}/{name} appears in the listing, but does not exist")
 
 
 async def newest_readable_cut(bucket: Bucket, cluster_id: str) -> Cut | None:
@@ -510,7 +510,7 @@ class Pieces:
         """
         chain = self._chains.get((topic_id, partition))
         if chain is None:
-            what = f"{self._bucket.url} has nothing of partition {partition} of topic {topic_id.hex()}"
+            what = f"{self._bucket.url} has no data for partition {partition} of topic {topic_id.hex()}"
             raise DamagedData(what, path="", position=0)
         reads = [read_piece(self._bucket, tail, piece) for tail, piece in chain]
         snapshot: LogSnapshot | None = None
@@ -550,7 +550,10 @@ class Pieces:
         """
         snapshot, entries = await self.contents(topic_id, partition)
         if snapshot is None or entries:
-            what = f"partition {partition} of topic {topic_id.hex()} is no snapshot in {self._bucket.url}"
+            what = (
+                f"expected a snapshot without later entries for partition {partition} of topic "
+                f"{topic_id.hex()} in {self._bucket.url}"
+            )
             raise DamagedData(what, path="", position=0)
         return snapshot
 
@@ -612,7 +615,7 @@ def parse_piece(data: Buffer, tail: Tail, piece: Piece) -> Contents:
         DamagedData: The bytes are corrupt.
     """
     if len(data) != piece.length + piece.entries_length:
-        raise DamagedData(f"{tail.name} is cut short", path=tail.name, position=piece.position)
+        raise DamagedData(f"{tail.name} is truncated", path=tail.name, position=piece.position)
     snapshot = parse_snapshot(data[: piece.length], piece.index, tail.name) if piece.length else None
     return Contents(snapshot, list(_parse_entries(data, piece.length, tail)))
 

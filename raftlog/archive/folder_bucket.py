@@ -103,7 +103,7 @@ class FolderBucket:
 
     def _checked(self, work: Callable[..., T], *arguments: object) -> T:
         if self._exists and not self._folder.is_dir():
-            raise ArchiveUnavailable(f"{self.url} is not there: is its file system mounted on this node?")
+            raise ArchiveUnavailable(f"{self.url} does not exist: is its file system mounted on this node?")
         return work(*arguments)
 
     def _path(self, name: str) -> Path:
@@ -148,7 +148,7 @@ class FolderBucket:
             try:
                 folder.mkdir(mode=self._folder_mode, exist_ok=True)
             except FileExistsError as error:
-                raise NotADirectoryError(f"{folder} is no folder") from error
+                raise NotADirectoryError(f"{folder} is not a directory") from error
 
     def _read(self, name: str, start: int, size: int | None) -> bytes:
         with self._path(name).open("rb", buffering=0) as file:

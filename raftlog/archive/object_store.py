@@ -166,7 +166,7 @@ class ObjectStoreBucket:
                 raise
             if await self._answers():
                 self._pace.was_late()
-            text = f"{self._url}/{name}: no answer within {limit_s:.0f} s to {size:,} bytes"
+            text = f"{self._url}/{name}: no response within {limit_s:.0f} s to an upload of {size:,} bytes"
             raise ArchiveUnavailable(text, indeterminate=True) from None
         except Exception as error:  # Catch every class. Anything but a request for a checksum is re-raised.
             if not wants_checksum(error) or _CHECKSUM.keys() <= settings.keys():

@@ -35,20 +35,20 @@ def open_bucket(url: str, argument: str = "archive", private: bool = True, exist
     try:
         parts = urlsplit(url)
     except ValueError:  # Do not chain this error: it quotes part of the URL, which may be secret.
-        raise ConfigError(f"{given} is no URL: it should be like {_EXAMPLES}") from None
+        raise ConfigError(f"{given} is not a valid URL: expected {_EXAMPLES}") from None
     if parts.query or parts.fragment or "@" in parts.netloc or has_password(url):
         raise ConfigError(
-            f"{given}: such a URL has no credentials and no parameters: they come from "
-            "each node's environment, or from its role"
+            f"{given}: an archive URL must not contain credentials or parameters; these come from each "
+            "node's environment or role"
         )
     if parts.scheme == "file" and parts.netloc in ("", "localhost") and parts.path.strip("/"):
         return FolderBucket(Path(unquote(parts.path)), private, exists)
     if parts.scheme not in _STORES or not parts.netloc:
-        raise ConfigError(f"{given} should be like {_EXAMPLES}")
+        raise ConfigError(f"{given} is not a supported archive URL: expected {_EXAMPLES}")
     try:
         from raftlog.archive.object_store import ObjectStoreBucket
     except ImportError as error:
         raise ConfigError(
-            f"{given} needs one more package on every node: pip install 'raftlog[archive]'"
+            f"{given} requires an extra package on every node: pip install 'raftlog[archive]'"
         ) from error
     return ObjectStoreBucket(url)

@@ -77,16 +77,16 @@ async def find_cut(
         return None
     if has_data:
         raise ArchiveTaken(
-            f"cluster {cut.cluster_id} has the archive {bucket.url} ({cut.time}), "
-            "and not the cluster on these disks",
+            f"the archive {bucket.url} belongs to cluster {cut.cluster_id} ({cut.time}), not to the "
+            "cluster on these disks",
             cluster_id=cut.cluster_id,
-            hint="name another folder; if that cluster is gone, --take-over goes on with these disks",
+            hint="use another folder; if that cluster is gone, pass --take-over to continue with these disks",
         )
     if cut.moved_to and not take_over:
         where = "no archive" if cut.moved_to == NO_ARCHIVE else f"the archive {cut.moved_to}"
         raise ArchiveInUse(
-            f"cluster {cut.cluster_id} has left {bucket.url} ({cut.time}), and went on with {where}",
-            hint="take_over=True (--take-over) goes on from what it had by then",
+            f"cluster {cut.cluster_id} stopped using {bucket.url} ({cut.time}), and continued with {where}",
+            hint="pass take_over=True (--take-over) to restore the data that it had archived until then",
         )
     if cut.kind != CLEAN_STOP and cut.cluster_id != cluster_id and not take_over:
         waits()
@@ -95,9 +95,9 @@ async def find_cut(
         raise DamagedData(f"{bucket.url}: {cut.missing[-1]}", path=bucket.url, position=0)
     if not cut.tails:
         raise ArchiveInUse(
-            f"cluster {cut.cluster_id} has used the archive {bucket.url} and never saved anything there, so "
-            "there is nothing to go on from",
-            hint="start where its disks are, or name another folder",
+            f"cluster {cut.cluster_id} has used the archive {bucket.url} but never saved anything there, "
+            "so there is nothing to restore",
+            hint="start that cluster from its disks, or use another folder",
         )
     return cut
 
@@ -105,7 +105,7 @@ async def find_cut(
 def taken(bucket: Bucket, cluster_id: str, more: str = "") -> ArchiveTaken:
     """Return the error which reports that cluster ``cluster_id`` has taken over the archive."""
     return ArchiveTaken(
-        f"cluster {cluster_id} has gone on from the archive {bucket.url}{more}", cluster_id=cluster_id
+        f"cluster {cluster_id} has taken over the archive {bucket.url}{more}", cluster_id=cluster_id
     )
 
 
@@ -117,7 +117,7 @@ async def _wait_for_end(bucket: Bucket, cut: Cut) -> Cut:
     """
     in_use = ArchiveInUse(
         f"cluster {cut.cluster_id} uses the archive {bucket.url} ({cut.time}), and was not shut down",
-        hint="if it is gone, take_over=True (--take-over) goes on from what the archive has",
+        hint="if that cluster is gone, pass take_over=True (--take-over) to restore from the archive",
     )
     if not cut.next_s:
         raise in_use
@@ -159,7 +159,7 @@ async def check_new(bucket: Bucket, cluster_id: str) -> None:
     if cut is not None and cut.cluster_id != cluster_id:
         raise DataNotNew(
             f"the archive {bucket.url} already has data of cluster {cut.cluster_id}",
-            hint="name another folder",
+            hint="use another folder",
         )
 
 
@@ -243,7 +243,9 @@ async def leave(bucket: Bucket, cluster_id: str, moved_to: str, now_ms: int) -> 
         )
         if await try_to_create(bucket, last) is None:
             return  # Otherwise an in-flight cut took this number first, so retry.
-    raise ArchiveUnavailable(f"{bucket.url}: other cuts are made all the time")
+    raise ArchiveUnavailable(
+        f"{bucket.url}: cannot create a cut, because other cuts keep taking the next number"
+    )
 
 
 async def count_beginnings(bucket: Bucket, cut: Cut, cluster_id: str) -> int:
@@ -279,7 +281,9 @@ async def save(bucket: Bucket, cluster_id: str, level: int, tails: Sequence[Tail
         cut = Cut(number, token_bytes(16), cluster_id, level, CLEAN_STOP, now_ms, tuple(tails))
         if await try_to_create(bucket, cut) is None:
             return  # Otherwise an in-flight cut took this number first, so retry.
-    raise ArchiveUnavailable(f"{bucket.url}: other cuts are made all the time")
+    raise ArchiveUnavailable(
+        f"{bucket.url}: cannot create a cut, because other cuts keep taking the next number"
+    )
 
 
 async def try_to_create(bucket: Bucket, cut: Cut) -> Cut | None:

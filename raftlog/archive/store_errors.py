@@ -80,7 +80,8 @@ def explain(bucket_url: str, name: str, error: Exception) -> RaftlogError:
     if any(code in words for code in _FILED_AWAY):
         return ArchiveRefused(
             f"{place}: {_reason(error)}",
-            hint="a life-cycle rule has moved it to an archive tier: end the rule, and restore what it moved",
+            hint="a life-cycle rule has moved the object to an archive tier: disable the rule, and "
+            "restore the objects that it moved",
         )
     if isinstance(error, _REFUSALS) or _NOT_PERMITTED.search(words):
         return ArchiveRefused(f"{place}: {_reason(error)}")
@@ -98,7 +99,7 @@ def _reason(error: BaseException) -> str:
     """
     text = _words(error)
     if any(url in text for url in _ROLE_URLS):
-        return "there are no credentials: neither in the environment nor as a role of this machine"
+        return "there are no credentials in the environment, and this machine has no role that provides any"
     said = shown_error(text.partition("\n")[0].partition("<?xml")[0].partition("<Error>")[0]).rstrip(" :")[
         :300
     ]

@@ -38,8 +38,8 @@ async def read_beginning(bucket: Bucket, cluster_id: str) -> dict[Group, int]:
     said = [cut.ends for cut in takeovers if cut.ends is not None]
     if not said:
         raise DataNotFound(
-            f"{bucket.url} does not say with which records the next cluster began",
+            f"{bucket.url} does not say which records the next cluster started with",
             path=bucket.url,
-            hint="it went on with disks of its own, or ran an older release",
+            hint="that cluster started from its own disks, or ran an older release",
         )
     return {(topic_id, partition): end for topic_id, partition, end in said[-1]}

@@ -82,15 +82,15 @@ class ArchivedTopics:
             raise DataNotFound(f"there is no cluster in the archive {bucket.url}", path=bucket.url, hint="")
         if not cut.tails:
             raise DataNotFound(
-                f"cluster {cut.cluster_id} uses the archive {bucket.url} since {cut.time}, and has not "
-                "saved anything there yet",
+                f"cluster {cut.cluster_id} has been using the archive {bucket.url} since {cut.time}, but "
+                "has not saved anything there yet",
                 path=bucket.url,
-                hint="that takes some seconds",
+                hint="try again in a few seconds",
             )
         if cut.level > FEATURE_LEVEL_MAX:
             raise IncompatibleVersion(
-                f"{bucket.url} was written at feature level {cut.level}; this release knows "
-                f"{FEATURE_LEVEL_MAX}"
+                f"{bucket.url} was written at feature level {cut.level}, but this release supports only "
+                f"up to {FEATURE_LEVEL_MAX}"
             )
         pieces = await Pieces.read(bucket, cut)
         metadata = restored_state(MetadataState, *await pieces.contents(METADATA_TOPIC_ID, 0))

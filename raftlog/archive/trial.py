@@ -20,8 +20,8 @@ _BYTES: Final = 1000
 _PARTS_MAX: Final = 10
 """The maximum number of listing pages to search for the oldest object."""
 _VERSIONS: Final = (
-    "the bucket keeps versions, so what an archive removes stays and is paid for: add a life-cycle rule that "
-    "removes noncurrent versions after some days"
+    "the bucket keeps versions, so removed objects remain stored and billed: add a life-cycle rule that "
+    "removes noncurrent versions after a few days"
 )
 
 
@@ -57,14 +57,14 @@ async def try_bucket(bucket: Bucket) -> AsyncIterator[Step]:
         except FileExistsError:
             return
         raise _Wrong(
-            "it has replaced an object that was to be created only if absent: two clusters could take the "
-            "same archive for theirs"
+            "the store replaced an object that was to be created only if absent, so two clusters could "
+            "both claim the same archive"
         )
 
     async def read() -> None:
         found = await bucket.read(name), await bucket.read(name, 10, 20)
         if found != (data, data[10:30]):
-            raise _Wrong("it returns other bytes than were written")
+            raise _Wrong("the store returned different bytes than were written")
 
     async def list_() -> None:
         async for part in bucket.list(FOLDER):
@@ -75,7 +75,7 @@ async def try_bucket(bucket: Bucket) -> AsyncIterator[Step]:
     async def replace() -> None:
         await bucket.put(name, data[:10])
         if await bucket.read(name) != data[:10]:
-            raise _Wrong("it returns an object that has been replaced")
+            raise _Wrong("the store returned the old content of an object that had been replaced")
 
     async def read_old() -> None:
         found = [each async for each in _first_objects(bucket) if each.name != name]
@@ -87,7 +87,7 @@ async def try_bucket(bucket: Bucket) -> AsyncIterator[Step]:
         try:
             await bucket.remove([name])
         except ArchiveRefused as error:
-            raise _Wrong(f"without this right, old cuts pile up: {error.message}") from error
+            raise _Wrong(f"without permission to delete, old cuts pile up: {error.message}") from error
         try:
             await bucket.read(name)
         except FileNotFoundError:

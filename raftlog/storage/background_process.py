@@ -65,7 +65,9 @@ async def run_in_process(open_disk: Callable[[Path], Disk], root: Path, work: Wo
         await ended  # Wait for the child to exit, because it may write files until then.
         raise
     if call.problem:
-        raise RaftlogError(f"{work.__qualname__}: the process ended without an answer: {call.problem}")
+        raise RaftlogError(
+            f"{work.__qualname__}: the child process exited without a response: {call.problem}"
+        )
     answer = msgspec.msgpack.decode(data, type=_Answer)
     if answer.error is not None:
         raise from_wire(*answer.error)

@@ -39,7 +39,11 @@ def checked_bytes(magic: bytes, data: Buffer, path: str) -> int:
         DamagedData: ``data`` does not start with such a header.
     """
     if len(data) < CHECKED_HEADER_BYTES:
-        raise DamagedData(f"{path}: too short with {len(data)} bytes", path=path, position=0)
+        raise DamagedData(
+            f"{path}: the file has only {len(data)} bytes, which is too short for its header",
+            path=path,
+            position=0,
+        )
     found, _, _, length = _HEAD.unpack_from(data)
     if found != magic:
         raise DamagedData(f"{path} begins with {found!r} instead of {magic!r}", path=path, position=0)

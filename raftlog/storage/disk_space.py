@@ -137,7 +137,7 @@ class DiskSpace:
 
     def _full(self, free: int) -> StorageFull:
         return StorageFull(
-            f"the device has only {free >> 20} MiB free: records are refused until "
+            f"the device has only {free >> 20} MiB free: records are rejected until "
             f"{(self._reserve_bytes + 2 * self._margin_bytes) >> 20} MiB are free",
             free=free,
         )

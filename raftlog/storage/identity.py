@@ -108,7 +108,9 @@ async def load_identity(disk: Disk) -> Identity:
     """
     identity = await find_identity(disk)
     if identity is None:
-        raise DataDirError(f"the data directory has no {IDENTITY_PATH}: no broker was founded in it")
+        raise DataDirError(
+            f"the data directory has no {IDENTITY_PATH}: it was never initialised for a broker"
+        )
     identity.check_recovered()
     return identity
 

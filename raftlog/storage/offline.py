@@ -57,7 +57,7 @@ async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineSto
     """
     identity = await find_identity(disk)
     if identity is None:
-        raise DataDirError("the data directory has no identity: no broker was founded in it")
+        raise DataDirError("the data directory has no identity: it was never initialised for a broker")
     manifest = await load_manifest(disk)
     if manifest is None:
         return OfflineStore(identity)

@@ -174,7 +174,7 @@ class RealDisk:
         try:
             self.root.mkdir(mode=system_calls.FOLDER_MODE, parents=True, exist_ok=True)
         except OSError as error:
-            raise DataDirError(f"cannot make the data directory {root}: {error.strerror}") from error
+            raise DataDirError(f"cannot create the data directory {root}: {error.strerror}") from error
         if not os.access(self.root, os.R_OK | os.W_OK | os.X_OK):
             raise DataDirError(f"the data directory {root} is not writable by this user")
         self._queue: SimpleQueue[_Commit | None] = SimpleQueue()
@@ -336,7 +336,7 @@ class RealDisk:
         return await self._run(self._note.read)
 
     def remember(self, note: bytes) -> None:
-        assert self._note is not None, "recall() comes first"
+        assert self._note is not None, "recall() must be called first"
         self._note.write(note)
 
     def forget(self) -> None:
@@ -453,7 +453,7 @@ def _release(files: list[RealFile]) -> None:
 
 
 def _real(file: DiskFile) -> RealFile:
-    assert isinstance(file, RealFile), "a file of another disk"
+    assert isinstance(file, RealFile), "the file belongs to another kind of disk"
     return file
 
 

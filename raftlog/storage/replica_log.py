@@ -487,7 +487,8 @@ class ReplicaLog:
                 self.volumes.check_kept(offset)
                 return await self.volumes.read(offset, bytes_max)
             raise OffsetOutOfRange(
-                f"offset {offset} of {self.spec.topic}/{self.spec.partition} was dropped while it was read",
+                f"offset {offset} of {self.spec.topic}/{self.spec.partition} was dropped while it was "
+                "being read",
                 start=self.start_offset,
                 end=self.end_offset,
             ) from error
@@ -633,7 +634,11 @@ class ReplicaLog:
         if index == self.flushed.index:
             return self.flushed.offset, self.flushed.leader_time_ms
         segment = self.segment_of(index)
-        ensure(segment.last_index == index, "a flushed entry ends no segment", index)
+        ensure(
+            segment.last_index == index,
+            "a snapshot at an evicted entry must be at the end of a segment",
+            index,
+        )
         return segment.end_offset, segment.last_leader_time_ms
 
     async def read_snapshot_chunk(self, index: int, position: int, size: int) -> tuple[bytes, int]:
@@ -684,8 +689,8 @@ class ReplicaLog:
         calls this.
         """
         index = snapshot.index
-        ensure(index > self.committed, "the entry is committed here", index, self.committed)
-        ensure(not self._pending, "an append is under way")
+        ensure(index > self.committed, "the snapshot must be above the commit index", index, self.committed)
+        ensure(not self._pending, "an append is in flight")
         before = self.segments
         segment = Segment(
             self.spec,

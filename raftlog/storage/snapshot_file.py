@@ -74,5 +74,7 @@ def parse_snapshot(data: Buffer, index: int, path: str) -> LogSnapshot:
     """
     snapshot = decode_checked_as(LogSnapshot, _MAGIC, _VERSION, data, path)
     if snapshot.index != index:
-        raise DamagedData(f"{path} holds the snapshot at index {snapshot.index}", path=path, position=0)
+        raise DamagedData(
+            f"{path} unexpectedly holds the snapshot at index {snapshot.index}", path=path, position=0
+        )
     return snapshot

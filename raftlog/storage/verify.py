@@ -328,7 +328,7 @@ class _Verifier:
                 what = f"{path}: the summary contradicts the segment's frames"
                 self._add(path, 0, what, Outcome.IGNORE)
             if segment.is_full and size != segment.end_position:
-                what = f"{segment.path}: bytes after the last frame"
+                what = f"{segment.path}: there are unexpected bytes after the last frame"
                 self._add(segment.path, segment.end_position, what, Outcome.REPAIR)
         known = _slots(fresh.index)
         # The index may have been written with another interval, so compare only positions that both have.

@@ -100,7 +100,7 @@ def _open(path: Path, flags: int) -> int:
     found = os.fstat(fd)
     if not stat.S_ISREG(found.st_mode) or found.st_uid != os.geteuid():
         os.close(fd)
-        raise PermissionError(f"{path} belongs to somebody else")
+        raise PermissionError(f"{path} is not a regular file owned by this user")
     return fd
 
 

@@ -239,7 +239,7 @@ def test_a_cut_that_goes_after_it_was_listed_is_no_error(
             raise FileNotFoundError(name)
 
         monkeypatch.setattr(SimBucket, "read", refuse)
-        with pytest.raises(ArchiveUnavailable, match="is not there"):
+        with pytest.raises(ArchiveUnavailable, match="does not exist"):
             await newest_cut(world.bucket)
 
     world.cluster.run(scenario())

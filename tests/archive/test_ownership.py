@@ -78,7 +78,7 @@ def test_after_a_clean_stop_one_new_cluster_goes_on(world: World) -> None:
     assert world.take("b", cut).tails == TAILS
     with pytest.raises(ArchiveInUse):  # it had read the same cut, and was slower
         world.take("c", cut)
-    with pytest.raises(ArchiveTaken, match="not the cluster on these disks"):
+    with pytest.raises(ArchiveTaken, match="not to the cluster on these disks"):
         world.find("a", has_data=True)
     with pytest.raises(ArchiveTaken, match="meanwhile"):
         world.save("a")
@@ -140,11 +140,11 @@ def test_a_living_cluster_that_is_taken_over_loses_nothing_until_then(world: Wor
 def test_old_disks_do_not_take_the_archive_back_by_themselves(world: World) -> None:
     world.save("a")
     world.take("b", world.find("b"))
-    with pytest.raises(ArchiveTaken, match="cluster b has gone on"):
+    with pytest.raises(ArchiveTaken, match="cluster b has taken over"):
         world.take("a", None)
     assert world.find("a", has_data=True, take_over=True) is None
     world.take("a", None, take_over=True)
-    with pytest.raises(ArchiveTaken, match="cluster a has gone on"):
+    with pytest.raises(ArchiveTaken, match="cluster a has taken over"):
         world.run(check_owner(world.bucket, "b"))
 
 
@@ -158,7 +158,7 @@ def test_a_broker_neither_writes_nor_removes_what_another_cluster_has(world: Wor
         assert await world.bucket.read("volumes/1") == b"needed by b"
         with pytest.raises(ArchiveTaken):
             await archive.store_volume(SPEC, VOLUME, b"")
-        assert "cluster b has gone on" in archive.fault
+        assert "cluster b has taken over" in archive.fault
         assert archive.taken_by == "b"
 
     world.run(scenario())

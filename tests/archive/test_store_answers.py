@@ -261,7 +261,7 @@ def test_an_upload_gets_more_time_if_the_store_answers_others(
 
     s3.rule, before_s = be_silent, pace.limit_s(LARGE)
     try:
-        with pytest.raises(ArchiveUnavailable, match="no answer within"):
+        with pytest.raises(ArchiveUnavailable, match="no response within"):
             asyncio.run(s3_bucket.put("a", b"1"))
     finally:
         is_over.set()
@@ -339,7 +339,7 @@ def test_a_trial_finds_objects_that_a_rule_has_moved(s3: S3, s3_bucket: ObjectSt
     )
     problems = {step.name: step.problem for step in check(s3_bucket).values() if step.problem}
     assert problems.keys() == {"read the oldest object there"}
-    assert "end the rule" in problems.popitem()[1]
+    assert "disable the rule" in problems.popitem()[1]
 
 
 def test_a_trial_says_what_a_missing_right_to_remove_means(s3: S3, s3_bucket: ObjectStoreBucket) -> None:

@@ -98,7 +98,9 @@ def test_its_errors_are_raised_here(tmp_path: Path) -> None:
         with pytest.raises(StorageFull, match="no room") as full:
             await disk.run_apart(fail, b"")
         assert full.value.free == 7
-        with pytest.raises(RaftlogError, match="die: the process ended without an answer: exit status -9"):
+        with pytest.raises(
+            RaftlogError, match="die: the child process exited without a response: exit status -9"
+        ):
             await disk.run_apart(die, b"")
         await disk.close()
 

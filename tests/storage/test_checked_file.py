@@ -55,7 +55,7 @@ def test_identity() -> None:
     async def main() -> None:
         disk = SimDisk()
         assert await find_identity(disk) is None
-        with pytest.raises(DataDirError, match="founded"):
+        with pytest.raises(DataDirError, match="never initialised for a broker"):
             await load_identity(disk)
         await store_identity(disk, IDENTITY)
         assert await load_identity(disk) == IDENTITY

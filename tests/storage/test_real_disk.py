@@ -262,7 +262,7 @@ def test_an_unwritable_directory_is_refused(tmp_path: Path) -> None:
 
 def test_a_path_that_is_no_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(DataDirError, match="cannot make"):
+    with pytest.raises(DataDirError, match="cannot create"):
         RealDisk(tmp_path / "file" / "data")
 
 

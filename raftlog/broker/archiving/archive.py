@@ -61,7 +61,11 @@ class Archive:
             DamagedData: The total size of ``data`` differs from the volume's length.
         """
         if sum(map(len, data)) != volume.length:
-            raise DamagedData("a volume is not whole", path=self.open_volume(spec, volume).path, position=0)
+            raise DamagedData(
+                "cannot archive a volume: its data does not have the expected length",
+                path=self.open_volume(spec, volume).path,
+                position=0,
+            )
         now = asyncio.get_running_loop().time()
         with self.noting_faults(VOLUMES):
             if now >= self._is_mine_until_s:

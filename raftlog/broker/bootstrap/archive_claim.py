@@ -76,8 +76,9 @@ class ArchiveClaim:
         bucket = self._open_folder(had or named)
         if named and self._open_folder(named).url != bucket.url:
             raise ConfigError(
-                f"the cluster has its archive in {had}, and not in {named}",
-                hint=f"move_archive={named!r} (--move-archive {shell_word(named)}) goes on there",
+                f"the cluster's archive is {had}, but {named} was given",
+                hint=f"to switch to that archive, pass move_archive={named!r} (--move-archive "
+                f"{shell_word(named)})",
             )
         try:
             # An empty folder may be an unmounted mount point. Archive cuts (cluster snapshots) written there
@@ -92,11 +93,15 @@ class ArchiveClaim:
             if isinstance(error, ArchiveInUse) or not had:
                 raise
             if self._take_over:
-                why = f"nothing is saved, and what only the archive has cannot be read: {error.message}"
-                return Claim(warnings=(f"it runs without its archive, so {why}",))
+                why = (
+                    "nothing is archived, and records that exist only in the archive cannot be read: "
+                    f"{error.message}"
+                )
+                return Claim(warnings=(f"the cluster runs without its archive, so {why}",))
             hint = (
-                "take_over=True (--take-over) starts from the disks all the same; if the archive is gone for "
-                "good, move_archive=URL (--move-archive URL) names another one, or 'none'"
+                "pass take_over=True (--take-over) to start from the disks anyway; if the archive is "
+                "permanently gone, pass move_archive=URL (--move-archive URL) with another URL, or with "
+                "'none'"
             )
             raise type(error)(error.message, hint=hint) from error
         return Claim()
@@ -121,8 +126,8 @@ class ArchiveClaim:
                 f"moving an archive needs feature level {command.needs_level}; the cluster runs at {level}",
                 level=level,
                 needed=command.needs_level,
-                hint="start it as it is, with take_over=True (--take-over) if the archive is gone, and run "
-                "`raftlog upgrade` first",
+                hint="start the cluster without moving the archive (with take_over=True or --take-over "
+                "if the archive is gone), and run `raftlog upgrade` first",
             )
         if refusal := command.refusal(self._log.saved_topics):
             raise refusal
@@ -149,7 +154,7 @@ class ArchiveClaim:
             The old folder (None if it is empty or unreachable), and a warning for the user (empty if there is
             none).
         """
-        lost = "records that only it had cannot be read, unless the new archive is a copy"
+        lost = "records that existed only there cannot be read, unless the new archive is a copy of it"
         try:
             if not await list_cuts(old):
                 return None, f"{old.url} is empty: {lost}"
@@ -161,9 +166,9 @@ class ArchiveClaim:
         what = f"{old.url} has {lacking:,} volume{'s' * (lacking > 1)} of records"
         what += "" if new is None else f" that {new.url} lacks"
         if self._take_over:
-            return old, f"{what}: those that no disk has cannot be read any more"
+            return old, f"{what}: records in them that are not on any broker's disk can no longer be read"
         copy = "" if new is None else "copy the folder first; "
-        hint = f"{copy}take_over=True (--take-over) gives up those that no disk has"
+        hint = f"{copy}take_over=True (--take-over) gives up the records that are not on any broker's disk"
         raise ConfigError(what, hint=hint)
 
     async def _take(self, bucket: Bucket, now_ms: int, *, take_over: bool) -> None:

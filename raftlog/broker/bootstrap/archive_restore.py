@@ -73,7 +73,9 @@ async def restore_broker(
     if identity.survivors and not identity.recovering and not identity.incarnation:
         return  # This broker has finished its restore. Only other brokers were interrupted.
     if identity.incarnation or not identity.recovering:
-        raise DataDirError(f"broker {broker_id} has data already, which is not from the archive")
+        raise DataDirError(
+            f"cannot restore broker {broker_id}: its directory already has data that is not from the archive"
+        )
     await _remove_begun(disk)
     pieces = await Pieces.read(bucket, cut)
     before = await read_metadata(pieces)

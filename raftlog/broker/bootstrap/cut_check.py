@@ -73,7 +73,8 @@ def check_level(bucket: Bucket, cut: Cut) -> None:
     """Raise IncompatibleVersion if the archive cut (cluster snapshot) was written by a newer release."""
     if cut.level > FEATURE_LEVEL_MAX:
         raise IncompatibleVersion(
-            f"{bucket.url} was written at feature level {cut.level}; this release knows {FEATURE_LEVEL_MAX}"
+            f"{bucket.url} was written at feature level {cut.level}, but this release supports only up to "
+            f"{FEATURE_LEVEL_MAX}"
         )
 
 
@@ -253,10 +254,12 @@ class _CutCheck:
         elif left.snapshot is None and (not left.entries or left.entries[0].index != 1):
             raise DamagedData(
                 f"{self._bucket.url} has lost the names and settings of all topics "
-                f"({', '.join(sorted(self._damaged))}), so no cluster can go on from cut {self._cut.number}",
+                f"({', '.join(sorted(self._damaged))}), so no cluster can be restored from cut "
+                f"{self._cut.number}",
                 path=self._bucket.url,
                 position=0,
-                hint="the archive was not taken: start where the disks are, or with a copy of it",
+                hint="the archive was not taken over: start the cluster from its disks, or from a copy "
+                "of the archive",
             )
         else:
             spare = None

@@ -83,7 +83,9 @@ async def examine(
         store = await read_offline(disk)
         broker_id = store.identity.broker_id
         if broker_id in stores:
-            raise RecoveryRefused(f"{name} is a second directory of broker {broker_id}")
+            raise RecoveryRefused(
+                f"{name} is a second directory of broker {broker_id}; expected one directory per broker"
+            )
         stores[broker_id], by_broker[broker_id] = store, disk
     check_same_cluster({broker_id: store.identity for broker_id, store in stores.items()})
     image = await _image(stores, by_broker)
@@ -96,12 +98,15 @@ def check_same_cluster(identities: Mapping[int, Identity]) -> None:
     """
     clusters = {identity.cluster_id for identity in identities.values()}
     if len(clusters) != 1:
-        raise RecoveryRefused(f"these are directories of {len(clusters)} different clusters")
+        raise RecoveryRefused(
+            f"the directories must belong to one cluster, but they belong to {len(clusters)} different "
+            "clusters"
+        )
     begun = next((identity.survivors for identity in identities.values() if identity.recovering), None)
     if begun is not None and set(begun) != set(identities):
         raise RecoveryRefused(
-            f"a recovery was begun with the directories of brokers {sorted(begun)}: it can only be finished "
-            f"with the same brokers, not with {sorted(identities)}"
+            f"a recovery was started with the directories of brokers {sorted(begun)}: it can only be "
+            f"finished with the same brokers, not with {sorted(identities)}"
         )
 
 
@@ -131,7 +136,7 @@ async def check_stopped(runtime: Runtime, identities: Mapping[int, Identity]) ->
     if running:
         raise RecoveryRefused(
             f"brokers {_listed(running)} are running and not lost. Stop them (`raftlog shutdown`), and "
-            "name their directories too"
+            "pass their directories too"
         )
 
 
@@ -172,7 +177,8 @@ async def force_recovery(
     for broker_id in loss.survivors:
         await _mark_identity(disks[broker_id], stores[broker_id].identity, loss.survivors, recovering=True)
     report(
-        f"brokers {_listed(loss.survivors)} are marked as recovering, and do not start until this is finished"
+        f"brokers {_listed(loss.survivors)} are marked as recovering, and cannot start until the recovery "
+        "has finished"
     )
     opened: dict[int, BrokerStore] = {}
     try:
@@ -277,7 +283,7 @@ class _HistoryWriter:
         state = HardState(group.term, replica_id, 0)
         gaps = 0 if topic.internal else self._gaps_before
         await self._append_committed(broker_id, log, state, self._entries(group, log, [], gaps))
-        self._report(f"{group.name}: is created again, empty, on broker {broker_id}")
+        self._report(f"{group.name}: recreated empty on broker {broker_id}")
 
     async def _append_committed(
         self, broker_id: int, log: ReplicaLog, state: HardState, entries: tuple[Entry, ...]

@@ -47,8 +47,9 @@ class FoundingPlan:
         """
         if len(brokers) >= FIRST_REPLICA_ID:
             raise ConfigError(
-                f"a cluster is founded with at most {FIRST_REPLICA_ID - 1} brokers, not {len(brokers)}",
-                hint="without brokers=, raftlog chooses some 30, which serve a Ray cluster of any size",
+                f"a new cluster can have at most {FIRST_REPLICA_ID - 1} brokers, got {len(brokers)}",
+                hint="omit brokers= and raftlog picks up to about 30, which is enough for a Ray cluster "
+                "of any size",
             )
         source = _source(random)
         cluster_id = str(uuid.UUID(bytes=source.randbytes(16), version=4))

@@ -124,7 +124,7 @@ async def _ask_brokers(
     """Send the join request to each broker in turn until one accepts it."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
-    error: RaftlogError = RequestTimeout("no broker has answered", indeterminate=False)
+    error: RaftlogError = RequestTimeout("no broker responded to the join request", indeterminate=False)
     while loop.time() < deadline:
         for host, port in plan.addresses:
             try:

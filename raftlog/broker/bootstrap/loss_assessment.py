@@ -178,8 +178,9 @@ def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAsse
         known = image.brokers.get(broker_id)
         if known is None or known.disk_id != store.identity.disk_id:
             raise RecoveryRefused(
-                f"the newest metadata have no broker {broker_id} with this directory: it was removed, or "
-                "had just joined. Leave it out and move it away: an empty directory can join"
+                f"the newest metadata has no broker {broker_id} with this directory: the broker was "
+                "removed, or had only just joined. Leave the directory out and move it away; the broker "
+                "can rejoin with an empty one"
             )
     members = {store.identity.metadata_replica: broker_id for broker_id, store in stores.items()}
     spec = next(
@@ -292,7 +293,7 @@ def _next_history(copies: Iterable[SurvivingReplica]) -> int:
     term = (newest // HISTORY_TERMS + 1) * HISTORY_TERMS
     if term + HISTORY_TERMS > TERM_MAX:
         raise RecoveryRefused(
-            f"a group has reached term {newest}: its terms do not suffice for another history"
+            f"a Raft group has reached term {newest}, which leaves too few terms to start a new timeline"
         )
     return term
 

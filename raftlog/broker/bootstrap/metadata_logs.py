@@ -79,7 +79,7 @@ async def read_metadata_log(disk: Disk) -> MetadataLog:
         DamagedData: The directory's identity file is corrupt.
     """
     identity = await find_identity(disk)
-    assert identity is not None, "the directory was founded"
+    assert identity is not None, "the directory must have been bootstrapped"
     try:
         await disk.lock()
         store = await read_offline(disk, metadata_only=True)
@@ -150,7 +150,7 @@ def can_elect(logs: Collection[MetadataLog]) -> bool:
 
 
 def _is_elected(candidate: MetadataLog, logs: Collection[MetadataLog]) -> bool:
-    assert candidate.conf is not None, "only who has read its log campaigns"
+    assert candidate.conf is not None, "only a replica with a readable log can campaign"
     last = candidate.term, candidate.index
     votes = {log.replica_id: log.votes and (log.term, log.index) <= last for log in logs}
     return vote_result(candidate.conf, votes) is VoteResult.WON

@@ -50,9 +50,9 @@ class Takeover:
         older = cuts.get(number)
         if older is None or not older.tails:
             raise DataNotFound(
-                f"{self._bucket.url} has no cut {number} to go on from",
+                f"{self._bucket.url} has no cut {number} to restore from",
                 path=self._bucket.url,
-                hint="`raftlog archive cuts` lists those of the last hour",
+                hint="`raftlog archive cuts` lists the cuts of the last hour",
             )
         good = await check_cut(self._bucket, older, mends=mends)
         self._good = msgspec.structs.replace(
@@ -74,7 +74,7 @@ class Takeover:
         )
         if good.missing != newest.missing or not (number is None or asked.startswith(f"cut {number} ")):
             raise DataDirError(
-                f"an earlier start began with other data from {self._bucket.url}, and was interrupted",
+                f"an earlier start was interrupted while restoring different data from {self._bucket.url}",
                 hint="remove the brokers' directories, and start with take_over=True (--take-over)",
             )
         self._good = newest

@@ -550,7 +550,9 @@ class Journal:
                 result = await attempt()
             except StorageFull as error:
                 if self._closing:
-                    raise StorageFailed(f"closed while the device was full: {error.message}") from error
+                    raise StorageFailed(
+                        f"the journal was closed while the device was full: {error.message}"
+                    ) from error
                 if not full:
                     full = True
                     self._on_fault(error)

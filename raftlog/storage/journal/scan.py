@@ -247,16 +247,16 @@ def _check_files(scan: JournalScan, sequence_min: int) -> None:
         and max(scan.end, scan.write_end) < confirmed.synced - SYNC_MARK_BYTES
     ):
         last = files[-1]
-        scan.damage.append(_damage(last.path, last.size, "what had been synced behind it is missing"))
+        scan.damage.append(_damage(last.path, last.size, "synced data is missing"))
     elif confirmed is not None:
         scan.synced_position = max(scan.synced_position, min(confirmed.synced, scan.end))
 
 
 def _damage(path: str, position: int, what: str) -> DamagedData:
     return DamagedData(
-        f"{path}: {what} at byte {position}: keep the directory for inspection (`raftlog verify` says more) "
-        "and start this broker with an empty one; its replicas are then replaced, but for those of topics "
-        "with one replica, which have no other copy",
+        f"{path}: {what} at byte {position}: keep the directory for inspection (`raftlog verify` says "
+        "more) and start this broker with an empty one; its replicas are then replaced, except those of "
+        "topics with one replica, which have no other copy",
         path=path,
         position=position,
     )

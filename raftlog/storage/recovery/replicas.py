@@ -180,7 +180,7 @@ async def recover_replica(
     """
     checkpoint = replayed.checkpoint
     if checkpoint is None:
-        raise _damage(spec, "the journal has no checkpoint of it")
+        raise _damage(spec, "the journal has no checkpoint for this replica")
     loaded = await load_segments(disk, config, spec, checkpoint, whole)
     segments, flushed = loaded.segments, loaded.flushed
     tail: list[Entry] = []

@@ -154,7 +154,7 @@ async def _load_chain(
         name = (segment.last_index + 1, segment.end_offset)
     reached = segments[-1] if segments else None
     if (reached.last_index if reached else first[0] - 1) < checkpoint.index:
-        assert reached is not None, "a missing or damaged file raises"
+        assert reached is not None, "a missing or damaged file should have raised an error"
         what = "the file is too short"
         if reached.is_full:
             what = "the segment is missing"

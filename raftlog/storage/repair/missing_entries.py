@@ -69,7 +69,7 @@ def _next(segment: Segment) -> Segment:
 def _skip(segment: Segment, following: Sequence[Entry]) -> MissingRecords:
     """Skip the missing entries before ``following``. A block of zeros takes their place in the file."""
     index, position, entry = segment.index, segment.end_position, following[0]
-    assert index is not None, "a segment that grows has its index"
+    assert index is not None, "a growing segment must have its index in memory"
     offset = next(batch_base_offset(each.frame) for each in following if each.kind == BATCH)
     index.add(position, segment.last_index + 1, segment.end_offset, segment.max_timestamp, segment.last_crc)
     part = MissingRecords(

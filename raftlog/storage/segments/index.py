@@ -180,5 +180,7 @@ async def read_index(disk: Disk, path: str) -> tuple[SegmentSummary, SparseIndex
     summary = decode_checked_as(SegmentSummary, _SUMMARY_MAGIC, _VERSION, data[:size], path)
     arrays = bytes(decode_checked(_ARRAYS_MAGIC, _VERSION, data[size:], path))
     if len(arrays) % 40:
-        raise DamagedData(f"{path}: arrays of {len(arrays)} bytes", path=path, position=size)
+        raise DamagedData(
+            f"{path}: index data has {len(arrays)} bytes, expected a multiple of 40", path=path, position=size
+        )
     return summary, SparseIndex.decode(arrays)

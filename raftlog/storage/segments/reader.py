@@ -234,8 +234,8 @@ class SegmentReader:
         if all(part.position != position for part in segment.missing):
             self._on_damage(segment)
         return DamagedData(
-            f"{segment.path}: {what} at byte {position}: this replica of {segment.spec.topic}-"
-            f"{segment.spec.partition} is repaired from other replicas",
+            f"{segment.path}: {what} at byte {position}: this replica of "
+            f"{segment.spec.topic}-{segment.spec.partition} will be repaired from other replicas",
             path=segment.path,
             position=position,
             replica_id=segment.spec.replica_id,

@@ -29,7 +29,9 @@ async def check_volume(disk: Disk, path: str) -> None:
             digest.update(await file.read(position, min(_READ_BYTES, size - position)))
         if digest.digest() != sha256_in_name(path):
             await _find_damage(file, size)
-            raise DamagedData(f"{path}: the content is not what the name says", path=path, position=0)
+            raise DamagedData(
+                f"{path}: the content does not match the SHA-256 in the file name", path=path, position=0
+            )
     finally:
         file.close()
 

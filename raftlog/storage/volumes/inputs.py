@@ -157,7 +157,7 @@ async def read_segment(
             if not at:  # The next entry is either longer than what was read, or invalid.
                 longer = frame_length(data) if len(data) >= FRAME_HEADER_BYTES else 0
                 if not len(data) < longer <= min(FRAME_BYTES_MAX, segment.end_position - position):
-                    raise _damaged(segment, position, "the frame does not end")
+                    raise _damaged(segment, position, "the frame is truncated or has an invalid length")
                 wanted = longer
                 continue
             position, wanted = position + at, _fitting_bytes(data, at, read_bytes)

@@ -25,7 +25,7 @@ class MemoryFile:
 
     def append(self, write: Write) -> None:
         """Apply a write, which must start at the end of the file."""
-        ensure(write.position == self.size, "it only grows")
+        ensure(write.position == self.size, "a memory file can only be appended to")
         self.content.extend(write.buffers)
         self.size += sum(map(len, write.buffers))
 

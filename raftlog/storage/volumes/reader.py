@@ -53,7 +53,7 @@ async def open_volume(
     path = volume_path(replica_id, volume)
     if volume.is_archived:
         if open_archived is None:
-            raise ArchiveUnavailable(f"{path} is in the archive, and this broker has none")
+            raise ArchiveUnavailable(f"{path} is in the archive, but this broker has no archive configured")
         file: ReadableFile = open_archived(replica_id, volume)
     else:
         try:

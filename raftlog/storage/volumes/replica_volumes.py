@@ -139,7 +139,7 @@ class ReplicaVolumes:
         """
         number = self._number_at(offset)
         if number < len(self.listed) and self.listed[number].is_lost:
-            what = f"the records at offset {offset} are lost, and nobody has them any more"
+            what = f"the records at offset {offset} are lost: no copy of them exists any more"
             raise DamagedData(what, replica_id=self._spec.replica_id)
 
     async def find_time(self, timestamp_ms: int, end: int) -> int | None:
@@ -181,7 +181,7 @@ class ReplicaVolumes:
         spec = self._spec
         raise DamagedData(
             f"replica {spec.replica_id} of {spec.topic}-{spec.partition} lacks the volume with offset "
-            f"{offset}: it is fetched from other replicas",
+            f"{offset}: it will be fetched from other replicas",
             replica_id=spec.replica_id,
         )
 

@@ -93,7 +93,11 @@ class IncomingVolume:
     async def _finish(self) -> None:
         if self.position != self._volume.length or self._sha256.digest() != self._volume.sha256:
             await self.abort()
-            raise DamagedData(f"{self._path}: a peer sent other bytes", path=self._path, position=0)
+            raise DamagedData(
+                f"{self._path}: the received data does not match the volume's size or SHA-256",
+                path=self._path,
+                position=0,
+            )
         assert self._file is not None
         self._file.close()
         await self._disk.rename(self._unfinished, self._path)

@@ -72,7 +72,7 @@ def test_disks_start_without_the_store_when_told_to() -> None:
     with pytest.raises(ArchiveUnavailable, match=r"--take-over.*--move-archive"):
         site.run(claim(site).keep("", 0))
     found = site.run(claim(site, take_over=True).keep("", 0))
-    assert found.warnings[0].startswith("it runs without its archive")
+    assert found.warnings[0].startswith("the cluster runs without its archive")
     start(site, found, "sim://a")
     assert site.read("orders") == ALL
     site.write("orders", [40])
@@ -111,7 +111,7 @@ def test_the_cluster_goes_on_with_a_copy() -> None:
     found = site.run(claim(site).move("sim://b", 0))
     assert not found.warnings
     start(site, found, "sim://b")
-    with pytest.raises(ArchiveInUse, match="went on with the archive sim://b"):
+    with pytest.raises(ArchiveInUse, match="continued with the archive sim://b"):
         site.run(find_cut(site.folder("sim://a"), "next", has_data=False, take_over=False))
     for name in [name for name in site.store.objects if name.startswith("a/")]:
         del site.store.objects[name]
@@ -204,7 +204,9 @@ def test_health_says_since_when_another_cluster_may_have_taken_over() -> None:
     site.cluster.loop.run_for(120)
     described = site.ask(lambda log: log.describe_cluster())
     assert 150 <= described.brokers[0].archive_claimed_s <= 155
-    assert "UTC another cluster may have taken it over" in next(archive_problems(described)).what
+    what = next(archive_problems(described)).what
+    assert "another cluster may have taken over the archive since " in what
+    assert what.endswith(" UTC")
 
 
 def test_a_cluster_that_was_taken_over_goes_on_elsewhere() -> None:

@@ -54,7 +54,7 @@ def test_other_bytes_are_refused_and_the_transfer_can_begin_again() -> None:
         source.put(volume_path(1, VOLUME), CONTENT[:-1] + b"?")
         incoming = IncomingVolume(target, 2, VOLUME)
         await incoming.write(CONTENT[:100])
-        with pytest.raises(DamagedData, match="a peer sent other bytes"):
+        with pytest.raises(DamagedData, match="does not match the volume's size or SHA-256"):
             await incoming.write(CONTENT[100:-1] + b"?")
         assert target.paths() == []
         await incoming.write(CONTENT)
