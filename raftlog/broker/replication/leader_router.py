@@ -119,12 +119,15 @@ class LeaderRouter:
         loop = asyncio.get_running_loop()
         end, is_sent_on = loop.time() + within, False
         while True:
-            asked = self.choose(log)
+            asked: int | None = None
             wait = max(end - loop.time(), _TIMEOUT_MIN_S) if timeout is None else timeout
             try:
+                # This raises the retriable UnknownReplica while this broker's metadata lacks a new topic.
+                asked = self.choose(log)
                 return (await self._exchange(asked, request, payload, wait, bulk=bulk))[0]
             except RaftlogError as error:
-                self.missed(log, asked, error)
+                if asked is not None:
+                    self.missed(log, asked, error)
                 is_sent_on = not is_sent_on and _named_in(error) not in (None, asked)
                 if not is_sent_on and not (again(error) and loop.time() + pause < end):
                     raise

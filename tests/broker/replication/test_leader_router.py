@@ -161,6 +161,22 @@ def test_nobody_is_asked_for_a_deleted_log(brokers):
     assert not brokers.asked
 
 
+def test_a_log_that_is_not_known_yet_is_retried_until_the_metadata_has_it(brokers):
+    topic = brokers.topics.pop(LOG[0])
+    brokers.loop.call_later(0.5, brokers.topics.update, {LOG[0]: topic})
+    assert brokers.ask(within=1.0) == [1]
+
+
+@pytest.mark.parametrize(("limit_s", "retries", "seconds"), [(1.0, True, 1.0), (0, True, 0), (1.0, False, 0)])
+def test_an_unknown_log_is_retried_only_as_long_as_the_caller_allows(brokers, limit_s, retries, seconds):
+    brokers.topics.clear()
+    began = brokers.loop.time()
+    with pytest.raises(UnknownReplica):
+        brokers.ask(within=limit_s, again=lambda _: retries)
+    assert brokers.loop.time() - began == pytest.approx(seconds, abs=0.05)
+    assert not brokers.asked
+
+
 def test_connecting_and_calling_share_one_timeout(brokers):
     async def call(request, payload, *, timeout):
         await asyncio.sleep(timeout)
