@@ -163,7 +163,7 @@ class RpcConnection(FrameStream):
             connection._on_close = None
             connection._shut(None, flush=False)
             if type(error) is TimeoutError:
-                raise ConnectionLost(f"no handshake from {address} within {timeout} s") from None
+                raise ConnectionLost(f"no handshake from {address} within {round(timeout, 3):g} s") from None
             raise
         return connection
 
@@ -329,7 +329,7 @@ class RpcConnection(FrameStream):
     def _expire(self, future: asyncio.Future[Any], what: str, timeout: float) -> None:
         if not future.done():
             future.set_exception(
-                RequestTimeout(f"no answer to {what} from {self._address} within {timeout} s")
+                RequestTimeout(f"no answer to {what} from {self._address} within {round(timeout, 3):g} s")
             )
 
     def send(self, message: OneWay, payload: Sequence[Buffer] = (), *, is_lone: bool = False) -> None:

@@ -278,7 +278,7 @@ class ServerConnection(FrameStream):
         self._start_timer(self._limits.handshake_seconds, self._on_handshake_timeout)
 
     def _on_handshake_timeout(self) -> None:
-        logger.warning("closed %s: no handshake within %s s", self.remote, self._limits.handshake_seconds)
+        logger.warning("closed %s: no handshake within %g s", self.remote, self._limits.handshake_seconds)
         self.close(ProtocolError("the handshake timed out"))
 
     def _on_hello(self, frame: Frame) -> None:

@@ -54,7 +54,7 @@ async def dial(
         async with asyncio.timeout(timeout):
             first = Message.decode(await asyncio.shield(opened))
     except TimeoutError:
-        raise ConnectionLost(f"{peer} did not respond within {timeout:g} s") from None
+        raise ConnectionLost(f"{peer} did not respond within {round(timeout, 3):g} s") from None
     except Exception as error:  # Any failure of the call means that there is no connection.
         raise ConnectionLost(f"cannot call {peer}: {_brief(error)}") from error
     if first.flags & GONE:

@@ -327,6 +327,14 @@ def test_timeout_and_the_late_answer(world: RpcWorld) -> None:
     assert call(world, connection, 1, b"x") == b"x"
 
 
+def test_the_message_of_a_timeout_rounds_the_seconds(world: RpcWorld) -> None:
+    world.serve()
+    world.handler.hold = True
+    connection = world.dial()
+    with pytest.raises(RequestTimeout, match=r"within 0\.916 s$"):
+        world.run("c", connection.call(produce(), timeout=0.9159999999997126))
+
+
 def test_a_cancelled_request_does_not_disturb_the_others(world: RpcWorld) -> None:
     world.serve()
     connection = world.dial()

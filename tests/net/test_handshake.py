@@ -251,8 +251,8 @@ def test_a_server_that_says_nothing_is_given_up(world: RpcWorld) -> None:
         await world.runtime("s").network.listen(asyncio.Protocol, "hs", PORT)
 
     world.run("s", listen())
-    with pytest.raises(ConnectionLost, match="no handshake"):
-        world.dial(timeout=3.0)
+    with pytest.raises(ConnectionLost, match=r"no handshake from \S+ within 2\.916 s$"):
+        world.dial(timeout=2.9159999999997126)
 
 
 def test_giving_up_at_any_moment_leaves_no_connection_behind(world: RpcWorld) -> None:
