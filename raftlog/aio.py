@@ -262,7 +262,8 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
         """
         if workers != 1:
             raise ConfigError(
-                f"workers={workers}: raftlog.aio has one worker, on its own loop; use raftlog.Log for more"
+                f"raftlog.aio runs one worker on the caller's event loop, got workers={workers}: use "
+                "raftlog.Log for more"
             )
         work = describe_work(source, sink, group, fn, until, settings)
         processing = Processing(self._connected(), work, fn, source_for)

@@ -125,7 +125,7 @@ class Settings(BaseModel):
         if obj is None:
             return cls()
         if not isinstance(obj, Mapping):
-            raise ConfigError(f"{cls.__name__} is made from a mapping, not from {type(obj).__name__}")
+            raise ConfigError(f"{cls.__name__} must be created from a mapping, got {type(obj).__name__}")
         return cls(**{str(name): value for name, value in obj.items()})
 
     @classmethod
@@ -204,7 +204,7 @@ def _what_instead(given: str, cls: type[Settings]) -> str:
     if close:
         meant = close[0] if dotted else candidates[close[0]]
         return f": did you mean {meant!r}?"
-    return f"; there are {', '.join(sorted(cls.model_fields))}"
+    return f"; valid settings are {', '.join(sorted(cls.model_fields))}"
 
 
 def _explain(cls: type[Settings], error: ValidationError) -> str:
@@ -239,7 +239,7 @@ def _check_serde(value: Any) -> Any:
     """Return ``value`` if it is None or can both serialize and deserialize. Raise ValueError otherwise."""
     if value is None or all(callable(getattr(value, each, None)) for each in ("serialize", "deserialize")):
         return value
-    raise ValueError("a serde has the methods serialize and deserialize, as those of raftlog.serde do")
+    raise ValueError("a serde must have the methods serialize and deserialize, like those in raftlog.serde")
 
 
 Semantics: TypeAlias = Literal["at-most-once", "at-least-once", "exactly-once"]
@@ -376,12 +376,12 @@ class TopicConfig(Settings):
         never, and None otherwise.
         """
         if self.cleanup_policy == "compact" and (self.retention_ms or self.retention_bytes):
-            return "retention has no effect with cleanup_policy='compact', but with 'compact,delete'"
+            return "retention has no effect with cleanup_policy='compact'; use 'compact,delete' to apply it"
         ms = self.retention_ms or 0
         # Detect a value that was probably meant as seconds, such as 3600, 604800 or 432000 (5 days).
         is_odd = ms % 1000 or (ms % 86_400 == 0 and ms % 60_000)
         if is_odd and ms < DAY_MS and self.has_retention:
-            return f"retention_ms={ms} keeps records for only {units.say('ms', ms)}; a week is written 7d"
+            return f"retention_ms={ms} keeps records for only {units.say('ms', ms)}; for a week, write 7d"
         return None
 
     @property
@@ -406,12 +406,13 @@ class TopicConfig(Settings):
             )
         if self.flush == "interval" and self.flush_interval_ms > FLUSH_INTERVAL_MS_MAX:
             raise ConfigError(
-                f"flush_interval_ms={self.flush_interval_ms}: records are synced after "
-                f"{FLUSH_INTERVAL_MS_MAX} ms or earlier"
+                f"flush_interval_ms must be at most {FLUSH_INTERVAL_MS_MAX} with flush='interval', got "
+                f"{self.flush_interval_ms}"
             )
         if self.flush == "interval" and "flush.messages" in (self.model_extra or {}):
             raise ConfigError(
-                "flush.messages: with flush='interval' only flush_interval_ms says when records are synced"
+                "flush.messages cannot be combined with flush='interval': use flush_interval_ms to set "
+                "when records are synced"
             )
 
 
@@ -487,7 +488,8 @@ class ProducerConfig(Settings):
         acks = str(values.get("acks", ""))
         if acks == "1":
             raise ConfigError(
-                "acks=1 does not exist: records are acknowledged by a majority ('all') or not at all (0)"
+                "acks=1 is not supported: use 'all' (acknowledged by a majority of the replicas) or 0 "
+                "(not acknowledged)"
             )
         return {**values, "acks": {"-1": "all", "0": 0}[acks]} if acks in ("-1", "0") else values
 
@@ -496,8 +498,8 @@ class ProducerConfig(Settings):
             raise ConfigError("acks=0 contradicts transactional_id: a transaction needs acknowledgements")
         if self.linger_ms >= self.delivery_timeout_ms:
             raise ConfigError(
-                f"linger_ms={self.linger_ms} has to be below delivery_timeout_ms={self.delivery_timeout_ms}, "
-                "or records expire before they are sent"
+                f"linger_ms={self.linger_ms} must be less than "
+                f"delivery_timeout_ms={self.delivery_timeout_ms}, or records expire before they are sent"
             )
 
 
@@ -596,7 +598,7 @@ class ConsumerConfig(Settings):
     def _check(self) -> None:
         if self.group is not None and self.assign is not None:
             raise ConfigError(
-                "group and assign exclude each other, because a group assigns partitions to its members"
+                "group and assign cannot be used together, because a group assigns partitions to its members"
             )
         if (self.enable_auto_commit or self.auto_commit) and self.group is None:
             raise ConfigError(
@@ -604,7 +606,8 @@ class ConsumerConfig(Settings):
             )
         if self.enable_auto_commit and self.auto_commit:
             raise ConfigError(
-                "auto_commit commits records after they were processed, enable_auto_commit before: choose one"
+                "auto_commit and enable_auto_commit cannot both be set: choose one (auto_commit commits "
+                "after processing, enable_auto_commit before)"
             )
         for name in ("on_assigned", "on_revoked", "on_lost"):
             if self.group is None and getattr(self, name) is not None:
@@ -711,7 +714,10 @@ class ProcessConfig(Settings):
         ours |= {"value_deserializer", "auto_commit"}
         for name in (*self.consumer, *self.producer):
             if name.replace(".", "_") in ours:
-                raise ConfigError(f"log.process sets {name} itself")
+                raise ConfigError(
+                    f"{name} cannot be passed in the consumer or producer settings, because log.process "
+                    "sets it itself"
+                )
 
 
 class BrokerConfig(Settings):
@@ -838,9 +844,12 @@ class BrokerConfig(Settings):
                 f"election_timeout_ms={self.election_timeout_ms}"
             )
         if self.kafka_port is None and (self.kafka_host, self.kafka_advertised) != ("127.0.0.1", None):
-            raise ConfigError("kafka_host and kafka_advertised need kafka_port: without it, no port opens")
+            raise ConfigError(
+                "kafka_host and kafka_advertised need kafka_port: without it, brokers do not listen for "
+                "Kafka clients"
+            )
         if (self.tls_cert_file is None) != (self.tls_key_file is None):
-            raise ConfigError("tls_cert_file and tls_key_file belong together: set both, or none")
+            raise ConfigError("tls_cert_file and tls_key_file must be set together: set both or neither")
         self.advertise(0, "", 1)
 
     def advertise(self, broker_id: int, host: str, port: int) -> tuple[str, int]:
@@ -855,8 +864,8 @@ class BrokerConfig(Settings):
         found = ADDRESS.fullmatch(given.replace("{broker_id}", str(broker_id)))
         if found is None or not 0 < int(found["port"] or port) < 65536:
             raise ConfigError(
-                f"kafka_advertised={given!r} is no address: write host:port or host, and {{broker_id}} where "
-                "the broker's id belongs"
+                f"kafka_advertised must be host:port or host, with {{broker_id}} where the broker's id "
+                f"belongs, got {given!r}"
             )
         return found["host"].strip("[]"), int(found["port"] or port)
 

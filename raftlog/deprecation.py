@@ -26,5 +26,5 @@ def warn_deprecated(what: str, *, since: str, instead: str) -> None:
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_USERS:
         level, frame = level + 1, frame.f_back
     last = int(since.partition(".")[0]) + 1
-    text = f"raftlog: {what} is deprecated since {since}, and may go in {last}.0: use {instead}"
+    text = f"raftlog: {what} is deprecated since {since}, and may be removed in {last}.0: use {instead}"
     warnings.warn(text, FutureWarning, stacklevel=level)

@@ -118,7 +118,7 @@ class InvalidTopic(RaftlogError, ValueError):
 class UnknownTopic(RaftlogError):
     """There is no topic with this name."""
 
-    hint = "create it with log.create_topic(name); log.topics() lists those that exist"
+    hint = "create it with log.create_topic(name); log.topics() lists the existing topics"
 
 
 class UnknownPartition(RaftlogError):
@@ -131,7 +131,7 @@ class UnknownPartition(RaftlogError):
 class TopicExists(RaftlogError):
     """A topic with this name already exists."""
 
-    hint = "pass exist_ok=True to accept it"
+    hint = "pass exist_ok=True to use the existing topic"
 
 
 class InvalidReplicationFactor(RaftlogError, ValueError):
@@ -175,7 +175,7 @@ class ProcessingFailed(RaftlogError):
     exception, which is this error's cause, or an output was rejected. Details: topic, partition, offset.
     """
 
-    hint = "mend the function and start it again: it goes on from what the group has committed"
+    hint = "fix the function and start it again: it resumes from the group's committed offsets"
 
 
 # -- damaged bytes -------------------------------------------------------------------------------------------
@@ -211,7 +211,7 @@ class NotRunning(RaftlogError):
 class NoRay(NotRunning):
     """There is no Ray cluster to connect to."""
 
-    hint = "start one with `ray start --head`, or set RAY_ADDRESS to that of a running one"
+    hint = "start one with `ray start --head`, or set RAY_ADDRESS to the address of a running one"
 
 
 class AlreadyRunning(RaftlogError):
@@ -267,7 +267,7 @@ class TlsRequired(RaftlogError):
 class PermissionDenied(RaftlogError, PermissionError):
     """The user is not permitted to perform this operation. Details: principal, operation, resource, name."""
 
-    hint = "`raftlog acls` lists and changes who may do what"
+    hint = "`raftlog acls` lists and changes permissions"
 
 
 class UnknownUser(RaftlogError):
@@ -280,7 +280,7 @@ class UnknownUser(RaftlogError):
 class UserExists(RaftlogError):
     """A user with this name already exists."""
 
-    hint = "log.set_password(name, password) gives it another password"
+    hint = "log.set_password(name, password) changes the user's password"
 
 
 class StaleIncarnation(RaftlogError):
@@ -289,7 +289,7 @@ class StaleIncarnation(RaftlogError):
     """
 
     fatal = True
-    hint = "nothing is to be done: its successor works"
+    hint = "no action is needed: a newer process has taken over"
 
 
 class ProtocolError(RaftlogError):
@@ -368,7 +368,7 @@ class StaleController(RaftlogError):
     """A newer controller has taken over."""
 
     fatal = True
-    hint = "nothing is to be done: its successor works"
+    hint = "no action is needed: a newer controller has taken over"
 
 
 # -- storage -------------------------------------------------------------------------------------------------
@@ -423,7 +423,7 @@ class ArchiveTaken(ArchiveInUse):
     accepts writes.
     """
 
-    hint = "take_over=True (--take-over) goes on with these disks all the same"
+    hint = "take_over=True (--take-over) continues with the data on these disks anyway"
 
 
 class DataDirError(RaftlogError):
@@ -455,13 +455,13 @@ class DataNotFound(DataDirError):
     started. Details: path.
     """
 
-    hint = "name the present directory with data_dir=…, or start an empty cluster with new=True"
+    hint = "pass the data's current directory as data_dir=…, or start an empty cluster with new=True"
 
 
 class DataNotNew(DataDirError):
     """An empty cluster was requested, but the directory has data. Nothing was started."""
 
-    hint = "name another directory with data_dir=…, or move this data away"
+    hint = "pass another directory as data_dir=…, or move this data away"
 
 
 class DamagedData(DataDirError):
@@ -493,7 +493,9 @@ class DeliveryTimeout(RaftlogError, TimeoutError):
     """
 
     abortable = True
-    hint = "in a transaction: abort it and do its work again; without one, sending again may write it twice"
+    hint = (
+        "in a transaction, abort it and redo its work; outside a transaction, resending may write a duplicate"
+    )
 
 
 class DeliveryFailed(RaftlogError):
@@ -521,14 +523,14 @@ class OutOfOrderSequence(RaftlogError):
     """
 
     abortable = True
-    hint = "in a transaction: abort it and do its work again; without one, send the record again"
+    hint = "in a transaction, abort it and redo its work; outside a transaction, send the record again"
 
 
 class DuplicateSequence(RaftlogError):
     """The batch has already been written, but it is too old for the partition to remember its offset."""
 
     abortable = True
-    hint = "nothing has to be done: the batch is in the log"
+    hint = "no action is needed: the batch is in the log"
 
 
 class ProducerFenced(RaftlogError):
@@ -544,7 +546,9 @@ class UnknownProducer(RaftlogError):
     """
 
     abortable = True
-    hint = "in a transaction: abort it and do its work again; without one, sending again may write it twice"
+    hint = (
+        "in a transaction, abort it and redo its work; outside a transaction, resending may write a duplicate"
+    )
 
 
 # -- consuming -----------------------------------------------------------------------------------------------
@@ -593,7 +597,7 @@ class InvalidTransaction(RaftlogError):
     """
 
     abortable = True
-    hint = "abort it and begin the next one"
+    hint = "abort the transaction and begin a new one"
 
 
 class TransactionAborted(RaftlogError):
@@ -602,13 +606,13 @@ class TransactionAborted(RaftlogError):
     """
 
     abortable = True
-    hint = "abort it here too, and do its work again in the next one"
+    hint = "abort the transaction in this producer too, and redo its work in a new one"
 
 
 class TransactionTimedOut(TransactionAborted, TimeoutError):
     """The transaction was aborted because it was open for longer than its timeout."""
 
-    hint = "do its work again in the next one; transaction_timeout_ms gives it more time"
+    hint = "redo its work in a new transaction; raise transaction_timeout_ms to allow more time"
 
 
 class CommitInDoubt(RaftlogError, TimeoutError):
@@ -618,21 +622,21 @@ class CommitInDoubt(RaftlogError, TimeoutError):
 
     retriable = True
     indeterminate = True
-    hint = "call txn.commit() again: it commits, or says that the transaction was aborted"
+    hint = "call txn.commit() again: it either commits or reports that the transaction was aborted"
 
 
 class UnknownTransactionalId(RaftlogError):
     """The transactional id does not exist: it was never used, or has expired."""
 
     fatal = True
-    hint = "`raftlog transactions list --all` shows those that exist; a new producer creates it again"
+    hint = "`raftlog transactions list --all` shows the existing ids; a new producer recreates the id"
 
 
 class StaleCoordinator(RaftlogError):
     """A newer transaction coordinator has taken over. Details: epoch (the newer coordinator's Raft term)."""
 
     fatal = True
-    hint = "nothing is to be done: its successor works"
+    hint = "no action is needed: a newer coordinator has taken over"
 
 
 # -- groups --------------------------------------------------------------------------------------------------
@@ -645,7 +649,8 @@ class StaleMember(RaftlogError):
 
     abortable = True
     hint = (
-        "drop the work on lost partitions, which their new owner repeats; the consumer joins again by itself"
+        "discard the work on lost partitions, which their new owner redoes; the consumer rejoins "
+        "automatically"
     )
 
 
@@ -680,7 +685,7 @@ class StaleOffsets(RaftlogError):
     """
 
     abortable = True
-    hint = "read again from the group's present offsets, and do the work again"
+    hint = "read again from the group's current offsets, and redo the work"
 
 
 # -- queues --------------------------------------------------------------------------------------------------
@@ -706,13 +711,13 @@ class TaskLost(RaftlogError):
     """
 
     abortable = True
-    hint = "drop what was done for it; whoever has it now does it"
+    hint = "discard the work done for this task; its new owner, if any, redoes it"
 
 
 class TaskFailed(RaftlogError):
     """The task has failed permanently, and is in the dead-letter topic. Details: reason."""
 
-    hint = "`raftlog dead-letters` lists dead letters, and gives them out again"
+    hint = "`raftlog dead-letters` lists and retries dead letters"
 
 
 class TaskCancelled(RaftlogError):
@@ -736,7 +741,7 @@ class UseAfterFork(RaftlogError, RuntimeError):
     """The producer, consumer or Log was created in the parent process, and cannot be used after a fork."""
 
     fatal = True
-    hint = "make a new one in the child process"
+    hint = "create a new one in the child process"
 
 
 class NotPicklable(RaftlogError, TypeError):

@@ -19,9 +19,11 @@ from typing import Any, Final, Literal, TypeAlias
 from raftlog.errors import ConfigError
 
 _NO_SETTING: Final = "raftlog has no such setting"
-_LOGIN: Final = "raftlog.connect takes user= and password=, or token=; in the Ray cluster none is needed"
+_LOGIN: Final = (
+    "pass user= and password=, or token=, to raftlog.connect; inside the Ray cluster no login is needed"
+)
 _NO_TIERS: Final = (
-    "there is no tiered storage of single topics, but an archive for all (raftlog start --archive)"
+    "tiered storage cannot be set per topic; one archive serves all topics (raftlog start --archive)"
 )
 _PER_TOPIC: Final = "this is set for each topic, with log.create_topic"
 
@@ -31,7 +33,7 @@ _CLIENT: Final = {
     "client.id": _NO_SETTING,
     "client.rack": "consumers always read from the leader",
     "connections.max.idle.ms": _NO_SETTING,
-    "default.api.timeout.ms": "methods that wait have a parameter timeout=",
+    "default.api.timeout.ms": "blocking methods take a timeout= parameter",
     "interceptor.classes": _NO_SETTING,
     "metadata.max.age.ms": _NO_SETTING,
     "receive.buffer.bytes": _NO_SETTING,
@@ -50,26 +52,26 @@ PRODUCER: Final = _CLIENT | {
     "compression.lz4.level": _NO_SETTING,
     "compression.zstd.level": _NO_SETTING,
     "enable.idempotence": "producers with acks='all' are always idempotent",
-    "max.request.size": "the topic's max_message_bytes decides",
-    "partitioner": "the same as Kafka's; send takes partition=",
-    "partitioner.class": "the same as Kafka's; send takes partition=",
-    "retries": "sending is retried until delivery_timeout_ms is over",
+    "max.request.size": "the limit is the topic's max_message_bytes",
+    "partitioner": "the partitioner is the same as Kafka's; pass partition= to send to override it",
+    "partitioner.class": "the partitioner is the same as Kafka's; pass partition= to send to override it",
+    "retries": "sending is retried until delivery_timeout_ms expires",
 }
 
 CONSUMER: Final = _CLIENT | {
     "auto.commit.interval.ms": "auto_commit=True commits offsets every 5 seconds: see semantics",
-    "check.crcs": "consumers always check them",
+    "check.crcs": "consumers always verify checksums",
     "consumer.timeout.ms": "iterate over consumer.records(idle_timeout=…), which is in seconds",
     "exclude.internal.topics": "consumers never read internal topics",
-    "fetch.min.bytes": "a fetch is answered as soon as there is a record",
-    "group.instance.id": "there is no static membership; a member that returns gets partitions with as few "
-    "moves as possible",
-    "group.protocol": "always the one of KIP-848, in which brokers assign the partitions",
+    "fetch.min.bytes": "a fetch returns as soon as a record is available",
+    "group.instance.id": "static membership is not supported; a member that rejoins gets partitions with "
+    "as few moves as possible",
+    "group.protocol": "groups always use the KIP-848 protocol, in which brokers assign the partitions",
     "heartbeat.interval.ms": "heartbeats are sent in the background, as often as session_timeout_ms requires",
     "key.deserializer": "consumers return keys as bytes",
-    "key.serializer": "this is a setting of producers",
+    "key.serializer": "this is a producer setting",
     "partition.assignment.strategy": "brokers assign the partitions: see assignor",
-    "value.serializer": "this is a setting of producers",
+    "value.serializer": "this is a producer setting",
 }
 
 TOPIC: Final = {
@@ -109,7 +111,7 @@ class Stored:
     @property
     def meaning(self) -> str:
         """A short phrase that describes what the setting does in raftlog."""
-        return self.why or self.effect or "without effect"
+        return self.why or self.effect or "has no effect"
 
     def parse(self, value: Any) -> str:
         """Validate a value and return it in Kafka's notation, which is how it is stored.
@@ -123,7 +125,9 @@ class Stored:
         if self.kind == "list":
             text = ",".join(part.strip() for part in text.split(",") if part.strip())
         if self.values and text not in self.values:
-            raise ValueError(f"{text!r} is refused: {self.why or 'there are ' + ' and '.join(self.values)}")
+            raise ValueError(
+                f"{text!r} is not accepted: {self.why or 'expected ' + ' or '.join(self.values)}"
+            )
         number = _NUMBERS.get(self.kind)
         if number is not None:
             try:
@@ -139,11 +143,11 @@ class Stored:
 _NUMBERS: Final[dict[str, Callable[[str], float]]] = {"int": int, "long": int, "double": float}
 _FALSE: Final = ("false",)
 _BOOLEANS: Final = ("false", "true")
-_LOCAL: Final = "what stays on the disks of records that are in the archive; -2: as much as fits"
-_AS_SENT: Final = "records stay as producers compress them"
-_SYNCED: Final = "with a number, records are synced before they are acknowledged, whatever flush.ms says"
-_LETTERS: Final = "whether share groups may write their dead letters to it"
-_ANY_TIME: Final = "records are accepted whatever their timestamps are"
+_LOCAL: Final = "how much of the archived records also stays on local disks; -2 keeps as much as fits"
+_AS_SENT: Final = "records are stored with the producer's compression"
+_SYNCED: Final = "if this is set, records are synced before they are acknowledged, regardless of flush.ms"
+_LETTERS: Final = "whether share groups may write their dead letters to this topic"
+_ANY_TIME: Final = "records are accepted regardless of their timestamps"
 
 STORED: Final[dict[str, Stored]] = {
     "compression.gzip.level": Stored("int", "-1", low=-1, high=9),
@@ -160,7 +164,7 @@ STORED: Final[dict[str, Stored]] = {
     "local.retention.ms": Stored("long", "-2", low=-2, effect=_LOCAL),
     "message.timestamp.after.max.ms": Stored("long", NEVER, (NEVER,), why=_ANY_TIME),
     "message.timestamp.before.max.ms": Stored("long", NEVER, (NEVER,), why=_ANY_TIME),
-    "min.insync.replicas": Stored("int", "1", low=1, high=2**31 - 1, effect="it is always a majority"),
+    "min.insync.replicas": Stored("int", "1", low=1, high=2**31 - 1, effect="writes always need a majority"),
     "preallocate": Stored("boolean", "false", _BOOLEANS),
     "remote.log.copy.disable": Stored("boolean", "false", _FALSE, why=_NO_TIERS),
     "remote.log.delete.on.disable": Stored("boolean", "false", _FALSE, why=_NO_TIERS),
@@ -210,7 +214,7 @@ def compaction_value(name: str, value: Any) -> str | float | None:
 
 BROKER: Final = {
     "listeners": "Kafka clients connect to kafka_port, bound to kafka_host",
-    "advertised.listeners": "kafka_advertised is where Kafka clients connect, as host:port",
+    "advertised.listeners": "kafka_advertised sets the address that Kafka clients connect to, as host:port",
     "default.replication.factor": _PER_TOPIC,
     "group.consumer.session.timeout.ms": "each consumer has its own session_timeout_ms",
     "log.retention.bytes": _PER_TOPIC,
@@ -221,10 +225,10 @@ BROKER: Final = {
     "log.roll.ms": _PER_TOPIC,
     "log.segment.bytes": _PER_TOPIC,
     "offsets.topic.num.partitions": "see internal_partitions",
-    "ssl.client.auth": "it is one of the cluster's security settings, see `raftlog security`",
+    "ssl.client.auth": "this is one of the cluster's security settings, see `raftlog security`",
     "ssl.keystore.location": "tls_cert_file and tls_key_file name the certificate and its key, in PEM",
-    "ssl.principal.mapping.rules": "it is one of the cluster's security settings, see `raftlog security`",
-    "ssl.truststore.location": "tls_ca_file names who signs the certificates of clients, in PEM",
+    "ssl.principal.mapping.rules": "this is one of the cluster's security settings, see `raftlog security`",
+    "ssl.truststore.location": "tls_ca_file names the CA certificates for verifying clients, in PEM",
     "transaction.state.log.num.partitions": "see internal_partitions",
 }
 

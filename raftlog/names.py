@@ -39,7 +39,8 @@ def validate_topic_name(name: object) -> str:
     """
     if not isinstance(name, str) or not _TOPIC_NAME.fullmatch(name) or name in (".", ".."):
         raise InvalidTopic(
-            f"invalid topic name {name!r}: 1 to 249 characters of a-z A-Z 0-9 . _ - and not '.' or '..'"
+            f"invalid topic name {name!r}: expected 1 to 249 characters of a-z A-Z 0-9 . _ - and not '.' "
+            "or '..'"
         )
     return name
 
@@ -81,8 +82,8 @@ def parse_servers(servers: str | Iterable[str]) -> tuple[tuple[str, int], ...]:
         match = ADDRESS.fullmatch(text.strip()) if isinstance(text, str) else None
         if match is None or not 0 < int(match["port"] or 0) < 65536:
             shown = shown_address(servers if isinstance(servers, str) and "@" in servers else str(text))
-            raise ConfigError(f"servers: {shown!r} is no address: write host:port,host:port")
+            raise ConfigError(f"servers: {shown!r} is not a valid address: expected host:port,host:port")
         found.append((match["host"].strip("[]"), int(match["port"])))
     if not found:
-        raise ConfigError("servers: there is no address")
+        raise ConfigError("servers must contain at least one address")
     return tuple(found)

@@ -69,6 +69,6 @@ def check_sockets() -> None:
     if found and all(each.has_lost_socket for each in found):
         raise NotRunning(
             "Ray runs on this machine, but no program can attach to it, because its socket "
-            f"{found[0].socket} was deleted, as by a cleaning of /tmp",
+            f"{found[0].socket} was deleted, for example by a cleanup of /tmp",
             hint="restart Ray on this node: `ray stop`, then `ray start` as before",
         )

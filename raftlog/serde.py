@@ -89,7 +89,7 @@ def _plain(value: Any) -> Any:
     """
     if type(value).__module__ == "numpy":
         return value.tolist()
-    raise TypeError(f"JSON has no {type(value).__name__}")
+    raise TypeError(f"JSON cannot represent a value of type {type(value).__name__}")
 
 
 def _refuse_nan(value: Any) -> None:
@@ -97,7 +97,7 @@ def _refuse_nan(value: Any) -> None:
     null.
     """
     if isinstance(value, float) and not isfinite(value):
-        raise ValueError(f"JSON has no {value}: write None or a text instead")
+        raise ValueError(f"JSON cannot represent {value}: use None or a string instead")
     if isinstance(value, dict):
         value = [*value, *value.values()]
     if isinstance(value, list | tuple):

@@ -53,9 +53,9 @@ _PARTS_MAX: Final = 6
 _DIGITS_MAX: Final = 100
 """The maximum length of a number without a unit. An int with more than 308 digits would overflow a float."""
 _EXPECTED: Final = {
-    "ms": "is no span of time: write 500ms, 90s, 30m, 2h or 7d, or a number of milliseconds",
-    "s": "is no span of time: write 500ms, 90s, 30m, 2h or 7d, or a number of seconds",
-    "bytes": "is no size: write 64KiB, 500MB, 1GB (10^9) or 1GiB (2^30), or a number of bytes",
+    "ms": "is not a valid duration: write 500ms, 90s, 30m, 2h or 7d, or a number of milliseconds",
+    "s": "is not a valid duration: write 500ms, 90s, 30m, 2h or 7d, or a number of seconds",
+    "bytes": "is not a valid size: write 64KiB, 500MB, 1GB (10^9) or 1GiB (2^30), or a number of bytes",
 }
 _FINE: Final = 10**19
 """The fixed-point scale for parsing. Milliseconds and bytes are multiplied by it, so that decimal fractions
@@ -126,8 +126,8 @@ def doubt_moment(ms: int) -> str:
     )
     if unit is None:
         return ""
-    when = "in 1970" if ms < LIKELY_MS_MIN else "thousands of years ahead"
-    return f"{ms} looks like {unit}, but counts as milliseconds, and so is {when}"
+    when = "in 1970" if ms < LIKELY_MS_MIN else "thousands of years in the future"
+    return f"{ms} looks like {unit}, but is read as milliseconds, which puts it {when}"
 
 
 def _plain_number(text: str) -> float | None:
@@ -224,4 +224,4 @@ def _about(number: float, units: dict[str, int]) -> str:
         count = round(number / size, 1 if abs(number) < 10 * size and size > 1 else 0)
         if larger is None or abs(count) * size < larger:
             return f"{count:.1f}".removesuffix(".0") + unit
-    raise AssertionError("the largest unit takes every number")
+    raise AssertionError("unreachable: the largest unit accepts every number")

@@ -110,8 +110,8 @@ def test_an_unknown_setting_is_answered_with_the_one_that_was_meant(
     ("kind", "given", "answer"),
     [
         (TopicConfig, "replication.factor", "replication_factor="),
-        (ConsumerConfig, "group.instance.id", "no static membership"),
-        (ConsumerConfig, "fetch.min.bytes", "as soon as there is a record"),
+        (ConsumerConfig, "group.instance.id", "static membership is not supported"),
+        (ConsumerConfig, "fetch.min.bytes", "as soon as a record is available"),
         (ConsumerConfig, "key.deserializer", "bytes"),
         (ConsumerConfig, "heartbeat.interval.ms", "session_timeout_ms"),
         (ConsumerConfig, "auto.commit.interval.ms", "auto_commit=True commits"),
@@ -148,12 +148,12 @@ def test_kafkas_other_settings_of_topics_are_stored_as_kafka_writes_them() -> No
 @pytest.mark.parametrize(
     ("name", "value", "answer"),
     [
-        ("message.timestamp.after.max.ms", 3_600_000, "whatever their timestamps"),
-        ("remote.storage.enable", "true", "no tiered storage"),
-        ("segment.jitter.ms", "soon", "no span of time"),
+        ("message.timestamp.after.max.ms", 3_600_000, "regardless of their timestamps"),
+        ("remote.storage.enable", "true", "tiered storage cannot be set per topic"),
+        ("segment.jitter.ms", "soon", "not a valid duration"),
         ("min.insync.replicas", None, "number from 1"),
         ("flush.messages", 1, "flush_interval_ms"),
-        ("flush_interval_ms", 60_001, "after 60000 ms"),
+        ("flush_interval_ms", 60_001, "at most 60000"),
     ],
 )
 def test_a_value_that_promises_what_is_not_done_is_refused(name: str, value: object, answer: str) -> None:
@@ -232,7 +232,9 @@ def test_kafkas_listeners_lead_to_the_port_for_its_clients() -> None:
 
 
 def test_an_unknown_setting_like_no_other_lists_what_there_is() -> None:
-    with pytest.raises(ConfigError, match="unknown setting 'zzz'; there are cleanup_policy, delete_"):
+    with pytest.raises(
+        ConfigError, match="unknown setting 'zzz'; valid settings are cleanup_policy, delete_"
+    ):
         TopicConfig(zzz=1)  # type: ignore[call-arg]
 
 
@@ -243,7 +245,7 @@ def test_one_setting_under_two_names_is_refused() -> None:
 
 @pytest.mark.parametrize("wrong", [[], "retention_ms=1", 7])
 def test_settings_are_made_from_mappings(wrong: object) -> None:
-    with pytest.raises(ConfigError, match="made from a mapping"):
+    with pytest.raises(ConfigError, match="must be created from a mapping"):
         TopicConfig.model_validate(wrong)
 
 
@@ -359,16 +361,16 @@ def test_unknown_semantics(kind: type[Settings], wrong: Any) -> None:
         (
             ProducerConfig,
             {"linger_ms": 2000, "delivery_timeout_ms": 2000},
-            "linger_ms=2000 has to be below delivery_timeout_ms=2000",
+            "linger_ms=2000 must be less than delivery_timeout_ms=2000",
         ),
-        (ConsumerConfig, {"group": "g", "assign": [("t", 0)]}, "group and assign exclude each other"),
+        (ConsumerConfig, {"group": "g", "assign": [("t", 0)]}, "group and assign cannot be used together"),
         (ConsumerConfig, {"enable_auto_commit": True}, "needs a group"),
         (ConsumerConfig, {"semantics": "at-most-once"}, "needs a group"),
         (BrokerConfig, {"heartbeat_ms": 600}, "at most half of election_timeout_ms=1000"),
         (BrokerConfig, {"heartbeat_ms": "600"}, "at most half of election_timeout_ms=1000"),
         (BrokerConfig, {"kafka_host": "0.0.0.0"}, "need kafka_port"),
-        (BrokerConfig, {"kafka_port": 0, "kafka_advertised": "{node}:9092"}, "is no address"),
-        (BrokerConfig, {"kafka_port": 0, "kafka_advertised": "host:99999"}, "is no address"),
+        (BrokerConfig, {"kafka_port": 0, "kafka_advertised": "{node}:9092"}, "must be host:port or host"),
+        (BrokerConfig, {"kafka_port": 0, "kafka_advertised": "host:99999"}, "must be host:port or host"),
     ],
 )
 def test_contradictions(kind: type[Settings], given: dict[str, Any], complaint: str) -> None:

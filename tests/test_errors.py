@@ -96,7 +96,7 @@ def test_a_hint_can_fit_the_case_and_survives() -> None:
     error = errors.InvalidTransaction("none is open", hint="begin one")
     assert str(error) == "none is open (begin one)"
     assert str(pickle.loads(pickle.dumps(error))) == str(from_wire(*to_wire(error))) == str(error)
-    assert "abort it" in str(errors.InvalidTransaction("it has ended"))
+    assert "abort the transaction" in str(errors.InvalidTransaction("it has ended"))
 
 
 def test_an_error_of_a_newer_release_is_still_an_error() -> None:

@@ -58,7 +58,7 @@ def test_numbers_that_json_lacks_are_refused(number: float) -> None:
         (serde.msgspec(list[float]), [number]),
         (serde.pydantic(Model), Model(x=[number])),
     ):
-        with pytest.raises(ValueError, match="JSON has no"):
+        with pytest.raises(ValueError, match="JSON cannot represent"):
             each.serialize(value)
     fine = {"nan": None, "inf": ["nan", 0.5]}
     assert serde.json.deserialize(serde.json.serialize(fine)) == fine

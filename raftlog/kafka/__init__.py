@@ -77,4 +77,4 @@ from raftlog.errors import ConfigError
 def check_installed() -> None:
     """Raise ConfigError if ``kio``, which provides the schemas of the Kafka protocol, is not installed."""
     if find_spec("kio") is None:
-        raise ConfigError("for Kafka clients, brokers need more packages: pip install 'raftlog[kafka]'")
+        raise ConfigError("brokers need more packages to serve Kafka clients: pip install 'raftlog[kafka]'")

@@ -111,8 +111,8 @@ async def refuse_anonymous(session: Session, request: Any) -> Any:
             unauthorized.
     """
     error = AuthenticationFailed(
-        "this cluster takes no anonymous clients: set security.protocol=SASL_SSL, sasl.mechanism, the user "
-        "and the password"
+        "this cluster does not accept anonymous clients: set security.protocol=SASL_SSL, sasl.mechanism, "
+        "the user and the password"
     )
     session.note_anonymous(error)
     if request.__api_key__ == API_KEYS["metadata"]:

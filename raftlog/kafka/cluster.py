@@ -30,7 +30,9 @@ from raftlog.state.image import Topic
 KAFKAS_METADATA: Final = "__cluster_metadata"
 PARTITIONS_MAX: Final = 2000
 """The maximum number of partitions in one DescribeTopicPartitions response, as in Kafka."""
-_PLACED: Final = "the controller decides where replicas are; raftlog drain empties a broker"
+_PLACED: Final = (
+    "replicas cannot be reassigned, because the controller places them; use raftlog drain to empty a broker"
+)
 
 
 async def describe_log_dirs(session: Session, request: Any) -> Any:

@@ -59,7 +59,9 @@ connection is paused for too long.
 """
 _REQUEST_BYTES_MAX: Final = 1 << 20
 """The maximum size of any request other than Produce."""
-TLS_REQUIRED: Final = TlsRequired("the cluster takes no connections without TLS: set security.protocol=SSL")
+TLS_REQUIRED: Final = TlsRequired(
+    "the cluster does not accept connections without TLS: set security.protocol=SSL"
+)
 SILENCE_S: Final = 60.0
 """A connection that has not yet sent a complete request is closed after this long without data."""
 REFUSED_S: Final = 1.0
@@ -155,7 +157,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._port.opened(self)
         # Not every response can report "try again later", but every client reconnects after a close.
         if self._is_early:
-            self.close(Busy("the broker is starting, and does not know yet who may do what"))
+            self.close(Busy("the broker is starting, and has not loaded the permissions yet"))
             return
         if self._port.tls.is_required and not self.is_encrypted:
             self.close(TLS_REQUIRED)
@@ -172,7 +174,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         if left > 0:
             self._silence = self._loop.call_later(left, self._check_silence)
         else:
-            self.close(ProtocolError(f"no request in {SILENCE_S:.0f} s"))
+            self.close(ProtocolError(f"no request arrived within {SILENCE_S:.0f} s"))
 
     def _end_silence(self) -> None:
         if self._silence is not None:
@@ -260,16 +262,18 @@ class KafkaConnection(asyncio.BufferedProtocol):
         position = _HEADER.size
         api = APIS.get(key)
         if api is None:
-            raise ProtocolError(f"no request {key} is served")
+            raise ProtocolError(f"API key {key} is not supported")
         if name_length > 0:
             try:
                 self._session.client_id = str(frame[position : position + name_length], "utf-8")
             except UnicodeDecodeError as error:
-                raise ProtocolError("the client id is not UTF-8") from error
+                raise ProtocolError("the client id is not valid UTF-8") from error
             position += name_length
         if not api.lowest <= version <= api.highest:
             if api.name != "api_versions":
-                raise ProtocolError(f"{api.name} {version} is not served: {api.lowest} to {api.highest} are")
+                raise ProtocolError(
+                    f"{api.name} version {version} is not supported: expected {api.lowest} to {api.highest}"
+                )
             position = len(frame)
         elif load_schema(key, version).has_request_tags:
             position = skip_header_tags(frame, position)
@@ -349,7 +353,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
             return refuse(request, error)
         except Exception as bug:
             if (name := find_null(request)) is not None:
-                raise ProtocolError(f"{name} is null in a request of {api.name}") from bug
+                raise ProtocolError(f"{name} must not be null in a {api.name} request") from bug
             raise
 
     def _send_ready(self) -> None:
@@ -470,7 +474,9 @@ def _frame_size(data: Buffer, position: int) -> int:
     limit = FRAME_BYTES_MAX if key == _PRODUCE else _REQUEST_BYTES_MAX
     if _HEADER.size <= length <= limit:
         return _LENGTH.size + cast(int, length)
-    raise ProtocolError(f"a request of {length} bytes is none of Kafka's, or above the limit of {limit}")
+    raise ProtocolError(
+        f"a request of {length} bytes is not a valid Kafka request, or exceeds the limit of {limit}"
+    )
 
 
 def _size_before_login(data: Buffer, position: int) -> int:
@@ -479,7 +485,7 @@ def _size_before_login(data: Buffer, position: int) -> int:
     """
     size = _frame_size(data, position)
     if size > _REQUEST_BYTES_MAX:
-        raise ProtocolError(f"a request of {size} bytes before the login")
+        raise ProtocolError(f"a request of {size} bytes is too large before the login")
     return size
 
 
@@ -487,7 +493,7 @@ def _token_size(data: Buffer, position: int) -> int:
     """Return the size of the raw SASL token at ``position``, including its length prefix."""
     (length,) = _LENGTH.unpack_from(data, position)
     if not 0 <= length <= _LOGIN_BYTES_MAX:
-        raise ProtocolError(f"{length} bytes are no message of a login")
+        raise ProtocolError(f"{length} bytes is not a valid size for a SASL token")
     return _LENGTH.size + cast(int, length)
 
 

@@ -101,19 +101,19 @@ def _find_mistake(request: Any) -> str:
     """Return the reason why the request is invalid for any group, or "" if it is valid."""
     epoch = request.member_epoch
     if epoch < LEAVE_STATIC_EPOCH + (request.instance_id is None):
-        return f"member epoch {epoch} with instance id {request.instance_id!r}"
+        return f"member epoch {epoch} is invalid with instance id {request.instance_id!r}"
     if not request.member_id and (epoch != JOIN_EPOCH or request.__version__ >= _MEMBERS_NAME_THEMSELVES):
-        return "the member's id is empty"
+        return "the member id must not be empty"
     if "" in (request.instance_id, request.rack_id):
-        return "who has no instance id or rack says null, and no empty text"
+        return "the instance id and the rack id must be null or a non-empty string"
     if epoch != JOIN_EPOCH:
         return ""
     if request.rebalance_timeout < timedelta(0):
-        return "a member that joins says its rebalance timeout"
+        return "a joining member must send its rebalance timeout"
     if request.topic_partitions is None or request.topic_partitions:
-        return "a member that joins owns no partitions, and says so"
+        return "a joining member must send an empty list of owned partitions"
     if request.subscribed_topic_names is None and getattr(request, "subscribed_topic_regex", None) is None:
-        return "a member that joins says to which topics it subscribes"
+        return "a joining member must send its subscribed topic names or regex"
     return ""
 
 
@@ -154,7 +154,7 @@ async def _heartbeat(
             answered.set_result(answer)
 
     replica.heartbeat(heartbeat, session.host, None, done, _owned_partitions(request), request.instance_id)
-    assert replica.staged is not None, "it has just decided"
+    assert replica.staged is not None, "the replica has just handled a heartbeat, so it is the leader"
     decided = replica.staged.groups.get(group_id)
     member = None if decided is None else decided.members.get(member_id)
     answer = await answered
@@ -248,14 +248,14 @@ async def _describe(session: Session, group_id: str) -> dict[str, Any]:
     await replica.confirm_leadership()
     group = replica.machine.groups.get(group_id)
     if group is None or not group.assignor:
-        message = f"there is no group {group_id!r} of this protocol"
+        message = f"there is no group {group_id!r} that uses the consumer protocol"
         return {"error_code": ErrorCode.group_id_not_found, "error_message": message}
 
     def describe(assignment: Assignment) -> dict[str, Any]:
         found = ((row, session.image.topic_by_id(row["topic_id"].bytes)) for row in _rows(assignment))
         rows = [{**row, "topic_name": topic.name} for row, topic in found if topic is not None]
         if not all(session.allows(Operation.DESCRIBE, Resource.TOPIC, row["topic_name"]) for row in rows):
-            message = "its members read topics that the client may not describe"
+            message = "the group's members read topics that the client may not describe"
             raise PermissionDenied(message, resource=Resource.TOPIC.name)
         return {"topic_partitions": rows}
 

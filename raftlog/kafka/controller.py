@@ -94,7 +94,9 @@ async def _until_known(session: Session, version: int, deadline: float) -> None:
     loop = asyncio.get_running_loop()
     while session.image.applied_index < version:
         if loop.time() >= deadline:
-            raise RequestTimeout("it is done, but this broker does not know of it yet", indeterminate=True)
+            raise RequestTimeout(
+                "the change was committed, but this broker has not applied it yet", indeterminate=True
+            )
         await asyncio.sleep(_RETRY_S / 10)
 
 

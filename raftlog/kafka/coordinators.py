@@ -60,7 +60,7 @@ async def find_coordinator(session: Session, request: Any) -> Any:
 
 async def _find(session: Session, kind: int, name: str) -> dict[str, Any]:
     if kind not in _KINDS:
-        return _failure(ErrorCode.invalid_request, f"there are no coordinators of kind {kind}")
+        return _failure(ErrorCode.invalid_request, f"coordinator key type {kind} is not supported")
     resource, topic_name = _KINDS[kind]
     refusal = session.refusal(Operation.DESCRIBE, resource, name)
     if refusal is not None:
@@ -75,7 +75,9 @@ async def _find(session: Session, kind: int, name: str) -> dict[str, Any]:
             if address is not None:
                 return {"node_id": known[1], "host": address[0], "port": address[1]}
         await asyncio.sleep(_INTERVAL_S)
-    return _failure(ErrorCode.coordinator_not_available, "it is being elected")  # The client retries.
+    return _failure(
+        ErrorCode.coordinator_not_available, "the coordinator is being elected"
+    )  # The client retries.
 
 
 def _failure(code: ErrorCode, message: str) -> dict[str, Any]:
@@ -106,7 +108,7 @@ def find_transactions(session: Session, transactional_id: str) -> Target:
     """
     topic = session.image.topics.get(TRANSACTIONS_TOPIC)
     if topic is None:
-        raise NotLeader(f"broker {session.broker_id} does not know the coordinators of transactions yet")
+        raise NotLeader(f"broker {session.broker_id} does not know the transaction coordinators yet")
     return topic.topic_id, partition_of(transactional_id, len(topic.partitions))
 
 

@@ -63,17 +63,18 @@ DEFAULTS: Final[Mapping[str, str]] = {
     **_SWITCHES,
 }
 MEANINGS: Final[Mapping[str, str]] = {
-    _OFFSET_RESET: "Where the group begins in a partition: earliest, latest, or by_duration:PnDTnHnMn.nS, so "
-    "long ago.",
-    _ISOLATION: "The group gets committed records only.",
-    _LOCK: "How long a member has a record before others may get it.",
-    _SESSION: "A member that was not heard for so long has left.",
-    _HEARTBEAT: "How often members say that they are there.",
-    _ATTEMPTS: "A record that was given out so often is not given out again.",
-    _LOCKS: "So many records of a partition the members may have at the same time.",
+    _OFFSET_RESET: "Where the group starts in a partition: earliest, latest, or by_duration:PnDTnHnMn.nS "
+    "(that long ago).",
+    _ISOLATION: "The group receives only committed records.",
+    _LOCK: "How long a member holds the lock on a record before the record may be delivered to other "
+    "members.",
+    _SESSION: "A member that sends no heartbeat for this long is removed from the group.",
+    _HEARTBEAT: "How often members send heartbeats.",
+    _ATTEMPTS: "The maximum number of times that a record is delivered.",
+    _LOCKS: "The maximum number of records per partition that the members may hold at the same time.",
     _RENEWS: "Whether members may renew the locks of their records.",
-    _DEAD_LETTERS: "The topic of dead letters, for records that are rejected or given out for the last time.",
-    _COPIES_DEAD: "Whether dead letters have the key, value and headers of their records.",
+    _DEAD_LETTERS: "The dead-letter topic, for records that are rejected or reach the delivery limit.",
+    _COPIES_DEAD: "Whether dead letters include the key, value and headers of the original record.",
 }
 """The description of each setting, which DescribeConfigs returns as its documentation."""
 
@@ -148,26 +149,29 @@ def note_setter(changes: Mapping[str, str | None], setter: Client | None) -> dic
 def check_setting(name: str, value: str) -> None:
     """Raise ConfigError if the name or the value is not valid for a share group setting."""
     if len(value) > VALUE_CHARS_MAX:
-        raise ConfigError(f"a setting of a group has at most {VALUE_CHARS_MAX} characters")
+        raise ConfigError(f"the value of a group setting must have at most {VALUE_CHARS_MAX} characters")
     if name in RANGES:
         _, lowest, highest = RANGES[name]
         if not (value.isascii() and value.isdigit() and lowest <= int(value) <= highest):
-            raise ConfigError(f"{name} is a number from {lowest} to {highest}, not {value!r}")
+            raise ConfigError(f"{name} must be an integer from {lowest} to {highest}, got {value!r}")
     elif name == _OFFSET_RESET:
         if value.startswith(BY_DURATION):
             _parse_duration(value.removeprefix(BY_DURATION))
         elif value not in (EARLIEST, LATEST):
-            raise ConfigError(f"{name} is earliest, latest or by_duration:PnDTnHnMn.nS, not {value!r}")
+            raise ConfigError(f"{name} must be earliest, latest or by_duration:PnDTnHnMn.nS, got {value!r}")
     elif name == _DEAD_LETTERS:
         if value and not value.startswith(_DEAD_LETTERS_BEGIN):
-            raise ConfigError(f"{name} begins with {_DEAD_LETTERS_BEGIN!r}, not {value!r}")
+            raise ConfigError(f"{name} must begin with {_DEAD_LETTERS_BEGIN!r}, got {value!r}")
     elif name in _SWITCHES:
         if value not in _BOOLEANS:
-            raise ConfigError(f"{name} is true or false, not {value!r}")
+            raise ConfigError(f"{name} must be true or false, got {value!r}")
     elif name != _ISOLATION:
-        raise ConfigError(f"groups have no setting {name!r}, but {', '.join(DEFAULTS)}")
+        raise ConfigError(f"unknown group setting {name!r}; valid settings are {', '.join(DEFAULTS)}")
     elif value != _COMMITTED:
-        raise ConfigError(f"{name} is {_COMMITTED}, not {value!r}: records that may be aborted are no tasks")
+        raise ConfigError(
+            f"{name} must be {_COMMITTED}, got {value!r}: share groups never deliver records that may "
+            "still be aborted"
+        )
 
 
 def check_levels(changes: Mapping[str, str | None], level: int) -> None:
@@ -190,8 +194,8 @@ def _parse_duration(text: str) -> timedelta:
     found = _DURATION.fullmatch(text)
     parts = {} if found is None else {name: each for name, each in found.groupdict().items() if each}
     if not parts or text.upper().endswith("T"):
-        raise ConfigError(f"{text!r} is no duration such as P1DT2H30M: {_OFFSET_RESET}")
+        raise ConfigError(f"{_OFFSET_RESET} needs an ISO 8601 duration such as P1DT2H30M, got {text!r}")
     try:
         return timedelta(**{name: float(each) for name, each in parts.items()})
     except OverflowError as error:
-        raise ConfigError(f"{text!r} is too long ago: {_OFFSET_RESET}") from error
+        raise ConfigError(f"{_OFFSET_RESET}: the duration {text!r} is too long") from error

@@ -146,7 +146,7 @@ def _find_group(session: Session, group_id: str) -> GroupReplica:
     """Check that the client may be a member of the group, and return the coordinator's replica."""
     session.check(Operation.READ, Resource.GROUP, group_id)
     if not group_id:
-        raise ConfigError("the group's id is empty")
+        raise ConfigError("the group id must not be empty")
     replica = find_group(session, group_id)
     refuse_share_group(replica, group_id, "inconsistent_group_protocol")
     return replica

@@ -41,7 +41,7 @@ async def serve_each(
         name = key(item)
         try:
             if counts[tuple(name.values())] > 1:
-                raise ProtocolError("it is named more than once")
+                raise ProtocolError("the request lists this item more than once")
             async with turn:
                 # Yield to other clients, because a request may have thousands of items.
                 await asyncio.sleep(0)

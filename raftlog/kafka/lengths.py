@@ -74,7 +74,7 @@ def check_lengths(step: Step, request: memoryview) -> memoryview:
     except (IndexError, struct.error):
         is_valid = False
     if not is_valid:
-        raise ProtocolError("a length is wrong, or the request is cut off")
+        raise ProtocolError("a length is invalid, or the request is truncated")
     return _leave_out(unknown, request) if unknown else request
 
 
@@ -100,7 +100,7 @@ def skip_header_tags(request: memoryview, position: int) -> int:
     try:
         return _skip_tags({}, request, position, len(request), [])
     except IndexError:
-        raise ProtocolError("a tagged field of the header is wrong, or the request is cut off") from None
+        raise ProtocolError("a tagged field of the header is invalid, or the request is truncated") from None
 
 
 @cache
@@ -204,7 +204,7 @@ def _field(
 
 
 def _refuse() -> None:
-    raise ProtocolError(f"a request has at most {ELEMENTS_MAX} elements")
+    raise ProtocolError(f"a request must have at most {ELEMENTS_MAX} elements")
 
 
 def _skip_tags(

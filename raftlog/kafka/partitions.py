@@ -31,7 +31,7 @@ def find_topic_id(session: Session, topic: Any) -> bytes:
         wanted = getattr(topic, "topic_id", None)
         found = None if wanted is None else image.topic_by_id(wanted.bytes)
     if found is None:
-        raise UnknownTopic(f"broker {session.broker_id} knows no such topic", topic=name)
+        raise UnknownTopic(f"broker {session.broker_id} does not know this topic", topic=name)
     return found.topic_id
 
 
@@ -50,7 +50,8 @@ def find_replica(session: Session, topic: Any, partition: int) -> PartitionRepli
     known = session.image.topic_by_id(topic_id)
     if known is not None and not 0 <= partition < len(known.partitions):
         raise UnknownPartition(
-            f"topic {known.name!r} has {len(known.partitions)} partitions, not {partition}"
+            f"topic {known.name!r} has {len(known.partitions)} partitions, so partition {partition} does "
+            "not exist"
         )
     return session.replicas.partition(topic_id, partition)
 

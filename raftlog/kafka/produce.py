@@ -96,7 +96,7 @@ async def produce(session: Session, request: Any) -> list[Buffer] | None:
                     if refusal is not None:
                         raise refusal
                     if request.acks not in (-1, 0, 1):
-                        raise _InvalidAcks(f"acks is -1, 0 or 1, not {request.acks}")
+                        raise _InvalidAcks(f"acks must be -1, 0 or 1, got {request.acks}")
                     replica = find_replica(session, topic, data.index)
                     await _until_new_leader_serves(session, replica, end)
                     if replica.sets_time:
@@ -143,7 +143,7 @@ class _UnsupportedCompression(RaftlogError):
 
 def _check_compression(version: int, batch: Buffer) -> None:
     if version < _HAS_ZSTD and BatchHeader.parse(batch).compression == Compression.ZSTD:
-        raise _UnsupportedCompression(f"zstd needs Produce {_HAS_ZSTD} or newer, not {version}")
+        raise _UnsupportedCompression(f"zstd needs Produce version {_HAS_ZSTD} or newer, got {version}")
 
 
 async def _check(
@@ -210,7 +210,9 @@ async def _append(
             elif transaction is not None:
                 replica.produce_in_transaction(batch, done, transaction, keyed=keyed)
             else:
-                raise InvalidTransaction("a transactional batch, but the request names no transactional id")
+                raise InvalidTransaction(
+                    "the batch is transactional, but the request has no transactional id"
+                )
             return
         except Busy:
             if loop.time() >= end or session.gone.done():
@@ -287,7 +289,9 @@ def _encode(session: Session, request: Any, results: _Results) -> list[Buffer]:
                 parts.append(_PARTITION.pack(data.index, 0, outcome.base_offset, time_ms))
                 log_start, errors = outcome.log_start, no_error
             else:
-                error = outcome or RequestTimeout("the batch is not committed yet, and may still be")
+                error = outcome or RequestTimeout(
+                    "the batch is not committed yet, but may still be committed"
+                )
                 parts.append(_PARTITION.pack(data.index, _code_of(session, error, topic, data), -1, -1))
                 log_start = -1
                 errors = _record_errors(version, error) + _message(version, str(error))

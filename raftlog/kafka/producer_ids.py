@@ -31,7 +31,7 @@ async def give_producer_id(session: Session, request: Any) -> Any:
         producer_id = await session.metadata.producer_id()
     except RaftlogError as error:
         # Use a code that every client retries.
-        logger.debug("no producer id for Kafka client %r now: %s", session.client_id, error)
+        logger.debug("cannot allocate a producer id for Kafka client %r now: %s", session.client_id, error)
         code = ErrorCode.coordinator_load_in_progress
         return response_to(request, error_code=code, producer_id=-1, producer_epoch=-1)
     return response_to(request, producer_id=producer_id, producer_epoch=0)

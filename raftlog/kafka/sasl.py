@@ -36,7 +36,7 @@ async def sasl_handshake(session: Session, request: Any) -> Any:
 async def sasl_authenticate(session: Session, request: Any) -> Any:
     attempt = session.attempt
     if attempt is None:
-        refusal = AuthenticationFailed("a client sends SaslHandshake before SaslAuthenticate")
+        refusal = AuthenticationFailed("SaslHandshake must be sent before SaslAuthenticate")
         session.refuse(refusal)
         return response_to(request, error_code=ErrorCode.illegal_sasl_state, error_message=str(refusal))
     try:

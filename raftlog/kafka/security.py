@@ -60,8 +60,8 @@ _USER, _CLIENT_ID, _IP = "user", "client-id", "ip"
 _NOT_LIMITED: Final = "controller_mutation_rate"
 _SHUT_OUT: Final = {
     "error_code": ErrorCode.security_disabled,
-    "error_message": "there are no ACLs yet, and with the first one you could not change any: begin with "
-    "`raftlog acls`, or name super users with `raftlog security`",
+    "error_message": "there are no ACLs yet, and these first ones would lock you out of changing ACLs: "
+    "begin with `raftlog acls`, or name super users with `raftlog security`",
 }
 _EXACT, _DEFAULT, _SPECIFIED = range(3)
 """The match types with which a quota filter compares an entity's name."""
@@ -234,7 +234,7 @@ def _value(kind: type[E], number: int, what: str) -> E:
     try:
         return kind(number)
     except ValueError:
-        raise ProtocolError(f"no ACL can have {what} type {number}") from None
+        raise ProtocolError(f"{what} type {number} is not valid in an ACL") from None
 
 
 def _parse_filter(given: Any) -> AclFilter | None:
@@ -247,7 +247,7 @@ def _parse_filter(given: Any) -> AclFilter | None:
     known = _RESOURCES, {_MATCH, *Pattern}, _OPERATIONS, frozenset(Permission)
     for number, possible in zip(numbers, known, strict=True):
         if number != _ANY and number not in possible:
-            raise ProtocolError(f"a filter for ACLs has a type {number}, which is unknown")
+            raise ProtocolError(f"the ACL filter has the unknown type {number}")
     resource, pattern, operation, permission = numbers
     if resource not in {_ANY, *Resource} or operation not in {_ANY, *Operation}:
         return None
@@ -327,9 +327,12 @@ def _parse_verifiers(name: str, changes: Sequence[tuple[int, Any]]) -> dict[str,
     for number, salted in changes:
         mechanism = _MECHANISMS.get(number)
         if mechanism is None:
-            raise _Refused(ErrorCode.unsupported_sasl_mechanism, f"there is no mechanism {number}")
+            raise _Refused(ErrorCode.unsupported_sasl_mechanism, f"unknown SCRAM mechanism {number}")
         if mechanism in found:
-            raise _Refused(ErrorCode.duplicate_resource, f"{mechanism} of {name!r} is changed more than once")
+            raise _Refused(
+                ErrorCode.duplicate_resource,
+                f"the request changes the {mechanism} credential of {name!r} more than once",
+            )
         found[mechanism] = None
         try:
             parse_user(name)
@@ -350,11 +353,11 @@ async def describe_client_quotas(session: Session, request: Any) -> Any:
     session.check(Operation.DESCRIBE_CONFIGS, Resource.CLUSTER)
     wanted = {each.entity_type: each for each in request.components}
     if len(wanted) < len(request.components):
-        raise ProtocolError("the filter names a type of entity more than once")
+        raise ProtocolError("the filter names an entity type more than once")
     for kind, each in wanted.items():
         _check_kind(kind)
         if each.match_type not in (_EXACT, _DEFAULT, _SPECIFIED):
-            raise ProtocolError(f"the filter compares in a way {each.match_type}, which is unknown")
+            raise ProtocolError(f"the filter has the unknown match type {each.match_type}")
 
     def is_chosen(entity: Mapping[str, str]) -> bool:
         if request.strict and len(entity) != len(wanted):
@@ -384,7 +387,7 @@ def _quotas(session: Session) -> Iterator[tuple[dict[str, str], dict[str, float]
 
 def _check_kind(kind: str) -> None:
     if kind not in (_USER, _CLIENT_ID, _IP):
-        raise ProtocolError(f"there are no quotas for entities of type {kind!r}")
+        raise ProtocolError(f"quotas are not supported for entity type {kind!r}")
 
 
 async def alter_client_quotas(session: Session, request: Any) -> Any:
@@ -416,17 +419,17 @@ async def alter_client_quotas(session: Session, request: Any) -> Any:
 def _parse_quota(entry: Any) -> AlterQuotaRequest:
     names = {each.entity_type: each.entity_name for each in entry.entity}
     if "" in names.values():
-        raise ProtocolError("the name of an entity is empty: its default has none")
+        raise ProtocolError("an entity name must not be empty: use null for the default entity")
     names = {kind: name or "" for kind, name in names.items()}
     for kind in names:
         _check_kind(kind)
     if not names or len(names) < len(entry.entity):
-        raise ProtocolError("a quota is that of a user, of a client id, or of both together")
+        raise ProtocolError("a quota must name one user, one client id, or one of each")
     if _IP in names:
-        raise ProtocolError("there are no quotas for addresses, only for users and client ids")
+        raise ProtocolError("quotas are not supported for IP addresses, only for users and client ids")
     limits = {each.key: None if each.remove else each.value for each in entry.ops}
     if len(limits) < len(entry.ops):
-        raise ProtocolError("a limit is changed more than once")
+        raise ProtocolError("the request changes a limit more than once")
     if limits.get(_NOT_LIMITED, 0) is None:  # This limit cannot be set, so removing it is a no-op.
         del limits[_NOT_LIMITED]
     return AlterQuotaRequest(names.get(_USER), names.get(_CLIENT_ID), limits)

@@ -29,11 +29,11 @@ _OF_TOPICS: Final = {
 _ONLY_KAFKAS: Final = {
     "advertised.listeners": "Where Kafka clients connect to this broker.",
     "broker.id": "The id of this broker.",
-    "default.replication.factor": "Replicas of a topic for which nobody says how many; fewer if there are "
-    "fewer brokers.",
+    "default.replication.factor": "The replication factor of a topic that is created without one. It is "
+    "reduced if there are fewer brokers.",
     "delete.topic.enable": "Topics can be deleted.",
-    "min.insync.replicas": "It is always a majority.",
-} | {name: f"Counts for topics without a {own} of their own." for name, own in _OF_TOPICS.items()}
+    "min.insync.replicas": "Writes always need a majority.",
+} | {name: f"Applies to topics that do not set their own {own}." for name, own in _OF_TOPICS.items()}
 """The documentation of the settings that only Kafka's brokers have."""
 
 
@@ -74,9 +74,9 @@ def _in_kafkas_words(text: str, names: Mapping[str, str], setting: str) -> str:
         return names.get(own, own) + equals + value
 
     def constant(found: re.Match[str]) -> str:
-        if found[0] == "None:":
-            return WITHOUT_LIMIT.get(setting, "-1") + ":"
+        if found[0] == "None means":  # "no limit", which Kafka writes as a number
+            return WITHOUT_LIMIT.get(setting, "-1") + " means"
         return {"None": "null"}.get(found[0], found[0].lower())
 
     line = _PAGE.sub("", " ".join(text.split()))
-    return re.sub(r"\b(?:None:|None|True|False)", constant, _NAME.sub(name, line))
+    return re.sub(r"\b(?:None means|None|True|False)", constant, _NAME.sub(name, line))

@@ -180,13 +180,16 @@ def _find_settings(session: Session, resource: Any) -> tuple[Iterable[Setting], 
     if kind == BROKER and name == str(session.broker_id):
         return _broker_settings(session), _OF_BROKER
     if kind == BROKER:
-        raise ProtocolError(f"this is broker {session.broker_id}, not {name!r}")
-    raise ProtocolError(f"resources of type {kind} have no settings here")
+        raise ProtocolError(
+            f"the settings of broker {name!r} must be requested from that broker, but this is broker "
+            f"{session.broker_id}"
+        )
+    raise ProtocolError(f"settings are not supported for resource type {kind}")
 
 
 def _check_group(name: str) -> None:
     if not name:
-        raise ProtocolError("there are no settings of all groups")
+        raise ProtocolError("the group name must not be empty")
 
 
 def _check_permission(session: Session, operation: Operation, resource: Any) -> None:
@@ -299,9 +302,9 @@ async def _alter(
                 await apply_command(session, ChangeGroupSettings(name, note_setter(changed_group, setter)))
             return {}
         if resource.resource_type != TOPIC:
-            raise ProtocolError("only topics and groups have settings that can change")
+            raise ProtocolError("only the settings of topics and groups can be changed")
         if not name:
-            raise ProtocolError("there are no settings of all topics")
+            raise ProtocolError("the topic name must not be empty")
         topic = session.image.topic(name)
         check_reserved(name, internal=False)
         changed = changes(topic, resource.configs)
@@ -331,7 +334,9 @@ def _check_room(session: Session, group: str, changes: Mapping[str, str | None])
     ):
         return
     if sum(session.allows(Operation.ALTER_CONFIGS, Resource.GROUP, each) for each in known) >= FEW:
-        raise ConfigError(f"{len(known)} groups have settings already: delete those of some")
+        raise ConfigError(
+            f"too many groups ({len(known)}) have settings already: delete the settings of some groups first"
+        )
 
 
 def _group_changes(configs: Iterable[Any], *, replace: bool) -> dict[str, str | None]:
@@ -344,9 +349,9 @@ def _group_changes(configs: Iterable[Any], *, replace: bool) -> dict[str, str | 
         if operation == _DELETE:
             changes[each.name] = None
         elif operation != _SET:
-            raise ConfigError(f"{each.name} is no list, to which something could be added")
+            raise ConfigError(f"cannot append to or subtract from {each.name}, because it is not a list")
         elif each.value is None:
-            raise ConfigError(f"{each.name} has no value: to reset it, delete it")
+            raise ConfigError(f"{each.name} has no value: to reset it, use the DELETE operation")
         else:
             check_setting(each.name, each.value)
             changes[each.name] = each.value
@@ -371,9 +376,7 @@ def _check_unchanged(settings: Mapping[str, Setting], configs: Iterable[Any]) ->
         else:
             is_same = known is not None and known.value == each.value
         if not is_same:
-            raise ProtocolError(
-                f"{each.name}: settings of brokers are given at the start, and cannot be changed"
-            )
+            raise ProtocolError(f"{each.name}: broker settings are fixed at startup, and cannot be changed")
 
 
 def _check_names(configs: Iterable[Any]) -> None:
@@ -390,14 +393,14 @@ def _changed_value(topic: Topic, change: Any) -> str | None:
     if operation == _DELETE:
         return None
     if value is None:
-        raise ProtocolError(f"{name} has no value: to reset it, delete it")
+        raise ProtocolError(f"{name} has no value: to reset it, use the DELETE operation")
     if operation == _SET:
         return str(value)
     if operation not in (_APPEND, _SUBTRACT):
-        raise ProtocolError(f"there is no operation {operation}")
+        raise ProtocolError(f"unknown config operation {operation}")
     lists = {each.name: each.value for each in topic_settings(topic.config) if each.kind == "list"}
     if name not in lists:
-        raise ConfigError(f"{name} is no list, to which something could be added")
+        raise ConfigError(f"cannot append to or subtract from {name}, because it is not a list")
     items = lists[name].split(",")
     given = [each.strip() for each in value.split(",")]
     kept = [each for each in items if each and each not in given]

@@ -130,7 +130,10 @@ class Acknowledgements:
             first, last, types = batch.first_offset, batch.last_offset, batch.acknowledge_types
             is_sound = following <= first <= last < OFFSET_MAX and types
             if not is_sound or len(types) not in (1, last - first + 1):
-                raise refusal("invalid_request", f"offsets {first} to {last} with {len(types or ())} types")
+                raise refusal(
+                    "invalid_request",
+                    f"invalid acknowledgement batch: offsets {first} to {last} with {len(types or ())} types",
+                )
             following = last + 1
             if len(types) == 1:
                 self._add(types[0], first, last + 1, renews=renews)
@@ -148,7 +151,7 @@ class Acknowledgements:
         elif kind == _RENEW and renews:
             self.renewed.add(start, end)
         else:
-            raise refusal("invalid_request", f"there is no acknowledgement of type {kind} here")
+            raise refusal("invalid_request", f"acknowledgement type {kind} is not valid in this request")
 
     @property
     def named(self) -> Runs:
@@ -219,7 +222,7 @@ def _settle(
 ) -> asyncio.Future[Any]:
     queue = find_leader(session, place).queues.get(share.group_id)
     if queue is None:
-        raise UnknownPartition("nobody has got records of this partition here")
+        raise UnknownPartition("this broker has not delivered any records of this partition to the group")
     answered: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     def done(refused: Any, error: RaftlogError | None) -> None:
@@ -235,7 +238,7 @@ def _settle(
         queue.acknowledge(share.member_id, *sets, limit_ms, done)
     except TaskLost as error:
         if acknowledged.named.end > queue.given_end:
-            raise refusal("invalid_request", "nobody has got these records yet") from error
+            raise refusal("invalid_request", "these records have not been delivered yet") from error
         raise refusal("invalid_record_state", error.message) from error
     return answered
 
@@ -251,7 +254,7 @@ async def share_acknowledge(session: Session, request: Any) -> Any:
     try:
         check_member(session, request.group_id, request.member_id)
         if epoch == OPEN_EPOCH:
-            raise refusal("invalid_share_session_epoch", "a share session is opened with ShareFetch")
+            raise refusal("invalid_share_session_epoch", "a share session must be opened with ShareFetch")
         share = sessions.follow(session, request, epoch)
     except RaftlogError as error:
         return response_to(request, error_code=session_error(error), error_message=error.message)

@@ -88,10 +88,12 @@ async def share_fetch(session: Session, request: Any) -> Any:
         check_member(session, request.group_id, request.member_id)
         is_renewal = getattr(request, "is_renew_ack", False)
         if is_renewal and (request.max_wait or request.min_bytes or request.max_bytes or request.max_records):
-            raise ProtocolError("whoever renews locks gets no records, and says so with limits of 0")
+            raise ProtocolError(
+                "a request that renews locks cannot fetch records, so its wait time and limits must be 0"
+            )
         if epoch == OPEN_EPOCH:
             if any(row.acknowledgement_batches for topic in request.topics for row in topic.partitions):
-                raise ProtocolError("who opens a share session has nothing to acknowledge")
+                raise ProtocolError("a request that opens a share session must not contain acknowledgements")
             share = sessions.open(session, request)
         else:
             share = sessions.follow(session, request, epoch)

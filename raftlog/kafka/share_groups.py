@@ -46,11 +46,11 @@ async def share_group_heartbeat(session: Session, request: Any) -> Any:
         for name in topics or ():
             session.check(Operation.DESCRIBE, Resource.TOPIC, name)
         if not request.group_id or request.rack_id == "":
-            raise ProtocolError("a group or rack without a name")
+            raise ProtocolError("the group id and the rack id must not be empty")
         if request.member_epoch < LEAVE_EPOCH:
-            raise ProtocolError(f"there is no member epoch {request.member_epoch}")
+            raise ProtocolError(f"member epoch {request.member_epoch} is invalid")
         if request.member_epoch == JOIN_EPOCH and not topics:
-            raise ProtocolError("a member that joins says to which topics it subscribes")
+            raise ProtocolError("a joining member must send its subscribed topic names")
         replica = find_coordinator_of(session, request.group_id)
         settings = GroupSettings(session.image.group_settings.get(request.group_id, {}))
         heartbeat = ShareHeartbeat(
@@ -92,7 +92,7 @@ async def share_group_describe(session: Session, request: Any) -> Any:
             check_level(session, group_id)
             session.check(Operation.DESCRIBE, Resource.GROUP, group_id)
             if not group_id:
-                raise ConfigError("a group has a name")
+                raise ConfigError("the group id must not be empty")
             row = _describe(session, await _find(session, group_id))
         except RaftlogError as error:
             return {"group_id": group_id, "error_code": group_error(error), "error_message": str(error)}
@@ -124,7 +124,7 @@ def _describe(session: Session, group: ShareGroup) -> dict[str, Any]:
         found = ((row, session.image.topic_by_id(row["topic_id"].bytes)) for row in _rows(member.assigned))
         rows = [{**row, "topic_name": topic.name} for row, topic in found if topic is not None]
         if not all(session.allows(Operation.DESCRIBE, Resource.TOPIC, row["topic_name"]) for row in rows):
-            message = "its members read topics that the client may not describe"
+            message = "the group's members read topics that the client may not describe"
             raise PermissionDenied(message, resource=Resource.TOPIC.name)
         members.append(
             {
@@ -272,7 +272,7 @@ def _id(session: Session, topic: Any) -> UUID | None:
 
 def _check_empty(session: Session, group_id: str) -> None:
     if not group_id:
-        raise ConfigError("a group has a name")
+        raise ConfigError("the group id must not be empty")
     replica = find_coordinator_of(session, group_id)
     if replica.shares.find(group_id, session.now_ms()) is not None:
         raise refusal("non_empty_group", f"share group {group_id!r} has members: stop them first")

@@ -44,7 +44,7 @@ def check_member(session: Session, group_id: str, member_id: str) -> None:
     check_level(session, group_id)
     session.check(Operation.READ, Resource.GROUP, group_id or "")
     if not 0 < len(member_id or "") <= _MEMBER_CHARS_MAX:
-        raise ProtocolError(f"the id of a member has 1 to {_MEMBER_CHARS_MAX} characters")
+        raise ProtocolError(f"a member id must have 1 to {_MEMBER_CHARS_MAX} characters")
 
 
 def check_level(session: Session, group_id: str) -> None:
@@ -119,7 +119,7 @@ class ShareSessions:
             raise refusal("share_session_not_found", message)
         if epoch != CLOSE_EPOCH:
             if epoch != found.epoch:
-                message = f"epoch {epoch} of a share session whose next one is {found.epoch}"
+                message = f"expected share session epoch {found.epoch}, got {epoch}"
                 raise refusal("invalid_share_session_epoch", message)
             found.epoch = 1 if epoch == _EPOCH_MAX else epoch + 1
         return found
@@ -153,7 +153,10 @@ class ShareSessions:
             session.client
         )
         if taken >= _SESSIONS_MAX or (has_many and is_reserved(taken, _SESSIONS_MAX)):
-            raise refusal("share_session_limit_reached", f"a broker has at most {_SESSIONS_MAX} of them")
+            raise refusal(
+                "share_session_limit_reached",
+                f"too many share sessions: a broker allows at most {_SESSIONS_MAX}",
+            )
 
     def close(self, share: ShareSession) -> None:
         """Remove a session, and release the member's records."""

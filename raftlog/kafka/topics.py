@@ -69,20 +69,24 @@ async def create_topics(session: Session, request: Any) -> Any:
         if chosen:
             if (partitions, replicas) != (_DEFAULT, _DEFAULT):
                 raise ProtocolError(
-                    "with assignments, there can be no other number of partitions or replicas"
+                    "num_partitions and replication_factor must be -1 when assignments are given"
                 )
             wrong = _check_placement(session, chosen)
             if not wrong and [*range(len(wanted.assignments))] != sorted(placement):
-                wrong = "the partitions are numbered from 0, and each is named once"
+                wrong = "assignments must number the partitions consecutively from 0, without duplicates"
             if wrong:
                 return _refusal(ErrorCode.invalid_replica_assignment, wrong)
             partitions, replicas = len(chosen), len(chosen[0])
         if partitions != _DEFAULT and not 0 < partitions <= TOPIC_PARTITIONS_MAX:
             return _refusal(
-                ErrorCode.invalid_partitions, f"there can be 1 to {TOPIC_PARTITIONS_MAX}, not {partitions}"
+                ErrorCode.invalid_partitions,
+                f"the number of partitions must be 1 to {TOPIC_PARTITIONS_MAX}, got {partitions}",
             )
         if replicas != _DEFAULT and replicas < 1:
-            return _refusal(ErrorCode.invalid_replication_factor, f"it is at least 1, not {replicas}")
+            return _refusal(
+                ErrorCode.invalid_replication_factor,
+                f"the replication factor must be at least 1, got {replicas}",
+            )
         return await _create(
             session,
             CreateTopicRequest(
@@ -121,7 +125,7 @@ def _check_placement(session: Session, assignment: Sequence[tuple[int, ...]]) ->
     brokers = session.image.brokers
     for chosen in assignment:
         if not chosen or len(set(chosen)) != len(chosen) or not brokers.keys() >= set(chosen):
-            return f"a partition needs one or more of the brokers {sorted(brokers)}, not {chosen}"
+            return f"a partition needs one or more distinct brokers from {sorted(brokers)}, got {chosen}"
         if len(chosen) != len(assignment[0]):
             return "all partitions need the same number of replicas"
     return ""
@@ -161,7 +165,7 @@ async def delete_topics(session: Session, request: Any) -> Any:
 
     async def delete(topic: Any) -> Row:
         if (getattr(topic, "topic_id", None) is None) == (topic.name is None):
-            raise ProtocolError("a topic has either a name or an id here")
+            raise ProtocolError("a topic must be identified by either its name or its id")
         refusal = None if may_delete_all else refuse_topic(session, Operation.DELETE, topic)
         name = name_of(session, topic)
         if refusal is not None and name is not None:
@@ -213,13 +217,13 @@ async def create_partitions(session: Session, request: Any) -> Any:
         if not current < wanted.count <= TOPIC_PARTITIONS_MAX:
             return _refusal(
                 ErrorCode.invalid_partitions,
-                f"topic {topic.name!r} has {current} partitions: there can be more, up to "
-                f"{TOPIC_PARTITIONS_MAX}, but not {wanted.count}",
+                f"topic {topic.name!r} has {current} partitions: the new count must be greater than that "
+                f"and at most {TOPIC_PARTITIONS_MAX}, got {wanted.count}",
             )
         if chosen:
             wrong = _check_placement(session, chosen)
             if not wrong and len(chosen) != wanted.count - current:
-                wrong = f"it names {len(chosen)} of {wanted.count - current} new partitions"
+                wrong = f"expected assignments for {wanted.count - current} new partitions, got {len(chosen)}"
             if wrong:
                 return _refusal(ErrorCode.invalid_replica_assignment, wrong)
         if not request.validate_only:

@@ -197,7 +197,9 @@ async def write_txn_markers(session: Session, request: Any) -> Any:
             if refusal is not None:
                 raise refusal
             if marker.transaction_result:
-                raise InvalidTransaction("only coordinators commit transactions")
+                raise InvalidTransaction(
+                    "only the coordinator can commit a transaction; WriteTxnMarkers can only abort"
+                )
             replica = find_replica(session, topic, index)
             await replica.confirm_leadership()
             await _abort(session, replica, Identity(marker.producer_id, marker.producer_epoch))

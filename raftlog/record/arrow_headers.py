@@ -41,15 +41,15 @@ def timestamps_of(column: pa.ChunkedArray, name: str, null_ms: int) -> Integers:
         divisor = _IN_A_MS.get(column.type.unit, 0)
     elif not (kinds.is_integer(column.type) or kinds.is_null(column.type)):
         raise InvalidRecord(
-            f"column {name!r} holds {column.type}, and a timestamp is an integer (milliseconds) or an Arrow "
-            "timestamp"
+            f"column {name!r} holds {column.type}, but a timestamp must be an integer (milliseconds) or "
+            "an Arrow timestamp"
         )
     try:
         if not divisor:  # The unit is seconds.
             column, divisor = column.cast(pa.timestamp("ms", column.type.tz)), 1
         moments: Integers = column.cast(pa.int64()).fill_null(null_ms * divisor).to_numpy()
     except pa.ArrowInvalid as error:  # A value overflows int64.
-        raise InvalidRecord(f"column {name!r} is not milliseconds: {error}") from error
+        raise InvalidRecord(f"column {name!r} cannot be converted to milliseconds: {error}") from error
     return moments if divisor == 1 else moments // divisor
 
 
@@ -105,8 +105,8 @@ def _check_type(kind: Any, name: str) -> None:
             pair = kind.value_type.field("key").type, kind.value_type.field("value").type
     if pair is None or not is_text(pair[0]) or not (is_bytes_or_text(pair[1]) or kinds.is_null(pair[1])):
         raise InvalidRecord(
-            f"column {name!r} holds {kind}, and headers are lists of structs of key (text) and value (bytes) "
-            "or maps"
+            f"column {name!r} holds {kind}, but headers must be maps, or lists of structs of key (string) "
+            "and value (bytes)"
         )
 
 

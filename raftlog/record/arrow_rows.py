@@ -64,7 +64,10 @@ class ArrowRows:
         self._values = _Column(as_column(values, "value"))
         self._keys = None if keys is None else _Column(as_column(keys, "key"))
         if self._keys is not None and len(self._keys.array) != len(self._values.array):
-            raise InvalidRecord(f"{len(self._values.array)} values and {len(self._keys.array)} keys")
+            raise InvalidRecord(
+                f"expected one key per value, got {len(self._values.array)} values and "
+                f"{len(self._keys.array)} keys"
+            )
         self._shortest = RECORD_BYTES_MIN + max(int(self._values.lengths.min(initial=2**31)), 0)
 
     @property
@@ -158,7 +161,7 @@ class ArrowRows:
         written as one 2-D array.
         """
         keys, values = self._keys, self._values
-        assert values.uniform is not None, "records of one shape"
+        assert values.uniform is not None, "all values must have the same length"
         before_key = varint(NULL if keys is None else keys.uniform or 0)
         before_value = varint(values.uniform)
         key_length = 0 if keys is None else keys.uniform or 0
@@ -236,7 +239,7 @@ class _Column:
         """Return ``count`` items as a 2-D byte array with one row per item. All items must have the same
         length.
         """
-        assert self.uniform is not None, "a rectangle has one width"
+        assert self.uniform is not None, "all items must have the same length"
         if not self.uniform:
             return np.empty((count, 0), np.uint8)
         data = np.frombuffer(self.array.buffers()[2], np.uint8)
@@ -275,15 +278,15 @@ def as_column(given: Any, what: str) -> pa.LargeBinaryArray:
         try:
             return pa.array(given, COLUMN)
         except (pa.ArrowInvalid, pa.ArrowTypeError) as error:
-            raise InvalidRecord(f"a record's {what} is bytes or None: {error}") from error
+            raise InvalidRecord(f"a record's {what} must be bytes or None: {error}") from error
     if not isinstance(given, (pa.Array, pa.ChunkedArray)):
         raise InvalidRecord(
-            f"{what}s are a list, a numpy array or one Arrow column, not a {type(given).__name__}"
+            f"{what}s must be a list, a numpy array or one Arrow column, not a {type(given).__name__}"
         )
     if pa.types.is_dictionary(given.type):
         given = given.cast(given.type.value_type)
     if not (is_bytes_or_text(given.type) or pa.types.is_null(given.type)):
-        raise InvalidRecord(f"a record's {what} is bytes, and this column holds {given.type}")
+        raise InvalidRecord(f"a record's {what} must be bytes, but this column holds {given.type}")
     column = given.cast(COLUMN)
     if isinstance(column, pa.ChunkedArray):
         column = (
@@ -310,7 +313,9 @@ def is_bytes_or_text(kind: Any) -> bool:
 def _of_rows(given: Any, what: str) -> pa.LargeBinaryArray:
     if given.ndim == 0 or given.dtype.hasobject or given.dtype.kind == "U":
         shape = f"{given.dtype} of shape {given.shape}"
-        raise InvalidRecord(f"an array of {what}s has a row of numbers or bytes for each record, not {shape}")
+        raise InvalidRecord(
+            f"an array of {what}s must have a row of numbers or bytes for each record, not {shape}"
+        )
     if given.dtype.kind == "S" and given.ndim == 1:  # numpy strips the padding of each item
         return pa.array(given.tolist(), COLUMN)
     rows = np.ascontiguousarray(given)

@@ -194,14 +194,18 @@ def check_batch(buffer: Buffer, bytes_max: int = BATCH_BYTES_LIMIT) -> BatchHead
         )
     header = BatchHeader.parse(buffer)
     if header.magic != MAGIC:
-        raise CorruptBatch(f"record batch of magic {header.magic}; only {MAGIC} is accepted")
+        raise CorruptBatch(f"record batch has magic {header.magic}; only {MAGIC} is accepted")
     if header.batch_length + LENGTH_END != size:
-        raise CorruptBatch(f"record batch of {size} bytes, header says {header.batch_length + LENGTH_END}")
+        raise CorruptBatch(
+            f"record batch has {size} bytes, but its header says {header.batch_length + LENGTH_END}"
+        )
     check_crc(buffer, header)
     _check_attributes(header.attributes)
     if header.record_count < 1 or header.record_count != header.last_offset_delta + 1:
         raise CorruptBatch(
-            f"record batch of {header.record_count} records has last offset delta {header.last_offset_delta}"
+            f"record batch of {header.record_count} records has last offset delta "
+            f"{header.last_offset_delta}; expected at least one record, and a delta of one less than the "
+            "count"
         )
     _check_producer(header)
     return header
@@ -238,8 +242,8 @@ def _check_producer(header: BatchHeader) -> None:
             raise CorruptBatch("record batch is transactional but has no producer id")
     elif header.producer_id < 0 or header.producer_epoch < 0 or header.base_sequence < 0:
         raise CorruptBatch(
-            f"record batch has producer id {header.producer_id}, epoch {header.producer_epoch}, "
-            f"sequence {header.base_sequence}"
+            f"record batch has producer id {header.producer_id}, epoch {header.producer_epoch}, sequence "
+            f"{header.base_sequence}; none of these may be negative"
         )
 
 

@@ -56,10 +56,10 @@ def _what_is_missing() -> str:
         return "raftlog encodes records with aiokafka, which is not installed: pip install aiokafka"
     return (
         "raftlog encodes records with aiokafka's compiled codec (DefaultRecordBatch and its builder in "
-        f"aiokafka.record.default_records), and aiokafka {version}, which is installed, has none there. If "
+        f"aiokafka.record.default_records), but the installed aiokafka {version} does not provide it. If "
         "AIOKAFKA_NO_EXTENSIONS is set, unset it. If aiokafka was built without a C compiler, install a "
-        "wheel of it for this platform. If it is newer than this release of raftlog, install one that has "
-        "it: pip install 'aiokafka>=0.12,<0.16'"
+        "wheel of it for this platform. If it is newer than this release of raftlog, install a supported "
+        "version: pip install 'aiokafka>=0.12,<0.16'"
     )
 
 
@@ -101,9 +101,9 @@ def check_timestamp(timestamp_ms: int) -> None:
     timestamps in microseconds.
     """
     if type(timestamp_ms) is not int or not TIMESTAMP_MS_MIN <= timestamp_ms <= TIMESTAMP_MS_MAX:
-        message = f"timestamp {timestamp_ms!r} ms is not an int of 64 bits"
+        message = f"timestamp must be a 64-bit integer of milliseconds, got {timestamp_ms!r}"
         if isinstance(timestamp_ms, float) and 1e9 <= timestamp_ms < 1e10:
-            raise InvalidRecord(message, hint="these look like seconds: pass int(time.time() * 1000)")
+            raise InvalidRecord(message, hint="this looks like seconds: pass int(time.time() * 1000)")
         raise InvalidRecord(message)
 
 
@@ -243,7 +243,7 @@ class BatchBuilder:
         """Move the held-back large record into the codec, so that another record can follow it. Return False
         if the two would not fit together.
         """
-        assert self._large is not None, "there is one"
+        assert self._large is not None, "there must be a large record"
         if self.size + len(key or b"") + len(value or b"") > self._bytes_max:
             return False
         self._append(0, *self._large, _NO_HEADERS)
@@ -373,8 +373,8 @@ def decode_batch(
         raise CorruptBatch(f"records at offset {header.base_offset} do not decode: {error}") from error
     if len(records) != header.record_count or len(records) > header.last_offset_delta + 1:
         raise CorruptBatch(
-            f"{len(records)} records at offset {header.base_offset}, the header says {header.record_count} "
-            f"and a last offset delta of {header.last_offset_delta}"
+            f"found {len(records)} records at offset {header.base_offset}, but the header says "
+            f"{header.record_count} and a last offset delta of {header.last_offset_delta}"
         )
     if header.has_gaps:
         offsets = (header.base_offset - 1, *(each.offset for each in records), header.next_offset)
@@ -416,7 +416,7 @@ def check_records_decode(batch: Buffer) -> int:
         _pass_on_lack_of_memory(error, plain)
         raise CorruptBatch(f"record {found} does not decode: {error}") from error
     if found != header.record_count:
-        raise CorruptBatch(f"the header says {header.record_count} records, {found} are there")
+        raise CorruptBatch(f"the header says {header.record_count} records, but the batch has {found}")
     if last != header.base_offset + found - 1:
         raise CorruptBatch(f"the last of {found} records has offset delta {last - header.base_offset}")
     return greatest
@@ -444,7 +444,7 @@ def decode_keys(batch: Buffer, header: BatchHeader) -> list[tuple[bytes | None, 
         _pass_on_lack_of_memory(error, plain)
         raise CorruptBatch(f"records at offset {header.base_offset} do not decode: {error}") from error
     if len(found) != header.record_count:
-        raise CorruptBatch(f"the header says {header.record_count} records, {len(found)} are there")
+        raise CorruptBatch(f"the header says {header.record_count} records, but the batch has {len(found)}")
     return found
 
 

@@ -282,7 +282,7 @@ def _varied_records(view: memoryview, data: Bytes, at: int, count: int) -> _Fiel
     if headers.any():
         return None
     if not np.array_equal(places, ends):
-        raise CorruptBatch("a record's fields do not fill it")
+        raise CorruptBatch("a record's fields do not add up to its length")
     return _Fields(deltas, offset_at, *key, *value)
 
 
@@ -311,7 +311,7 @@ def _varints(data: Bytes, at: Integers) -> tuple[Integers, Integers]:
     shift = 7
     while going.size:
         if shift > _VARINT_BITS_MAX:
-            raise CorruptBatch("a number of more than 64 bits")
+            raise CorruptBatch("a varint has more than 64 bits")
         byte = data[at[going]]
         raw[going] |= (byte & 0x7F).astype(np.uint64) << np.uint64(shift)
         at[going] += 1
@@ -326,7 +326,9 @@ def _field(data: Bytes, at: Integers) -> tuple[Booleans, Integers, Integers]:
     """
     lengths, begins = _varints(data, at)
     if lengths.min() < _NULL or lengths.max() > len(data):
-        raise CorruptBatch(f"keys or values of {lengths.min()} to {lengths.max()} bytes")
+        raise CorruptBatch(
+            f"invalid key or value length: found lengths from {lengths.min()} to {lengths.max()} bytes"
+        )
     return lengths == _NULL, begins, begins + np.maximum(lengths, 0)
 
 

@@ -89,7 +89,7 @@ def compress(kind: Compression, data: Buffer) -> bytes:
         return stream.compress(data) + stream.flush()
     if kind is Compression.SNAPPY:
         return _compress_snappy(data)
-    raise ValueError(f"{kind!r} is no compression")
+    raise ValueError(f"{kind!r} is not a compression codec")
 
 
 def _compress_snappy(data: Buffer) -> bytes:
@@ -123,7 +123,7 @@ def decompress(kind: int, data: Buffer, bytes_max: int = UNCOMPRESSED_BYTES_MAX)
     except (RuntimeError, zstandard.ZstdError, zlib.error, cramjam.DecompressionError) as error:
         # lz4.frame raises RuntimeError for invalid data
         raise CorruptBatch(f"records do not decompress: {error}") from error
-    raise CorruptBatch(f"records of unsupported compression {kind}")
+    raise CorruptBatch(f"records use unsupported compression {kind}")
 
 
 def _too_large(bytes_max: int) -> CorruptBatch:
@@ -240,7 +240,7 @@ def _decompress_snappy(data: Buffer, bytes_max: int) -> bytes:
         (length,) = _BLOCK_LENGTH.unpack_from(view, position)
         position += _BLOCK_LENGTH.size
         if not 0 < length <= end - position:
-            raise CorruptBatch(f"snappy block of {length} bytes, {end - position} are left")
+            raise CorruptBatch(f"snappy block claims {length} bytes, but {end - position} are left")
         pieces.append(_decompress_block(view[position : position + length], bytes_max))
         bytes_max -= len(pieces[-1])
         position += length

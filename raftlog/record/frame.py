@@ -187,5 +187,5 @@ def split_frames(buffer: memoryview) -> list[tuple[int, int, int, int, int, int,
                     position = after
                     continue
         parse_frame(buffer, position)  # The frame is invalid, so this raises CorruptFrame with the reason.
-        raise AssertionError(f"the frame at {position} was wrong a moment ago")
+        raise AssertionError(f"split_frames rejected the frame at {position}, but parse_frame accepted it")
     return found

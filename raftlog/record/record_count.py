@@ -63,7 +63,7 @@ def check_records(batch: Buffer, header: BatchHeader) -> None:
                 return
     found = count_records(records, at)
     if found != count:
-        raise CorruptBatch(f"the header says {count} records, {found} are there")
+        raise CorruptBatch(f"the header says {count} records, but the batch has {found}")
 
 
 def count_records(records: Buffer, at: int = 0) -> int:
@@ -86,7 +86,7 @@ def count_records(records: Buffer, at: int = 0) -> int:
             shift += 7
         length = (raw >> 1) ^ -(raw & 1)
         if not RECORD_BYTES_MIN - 1 <= length <= end - at:
-            raise CorruptBatch(f"record {count} says that it has {length} bytes, {end - at} are left")
+            raise CorruptBatch(f"record {count} claims {length} bytes, but {end - at} are left")
         at += length
         count += 1
     return count

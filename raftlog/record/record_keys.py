@@ -37,7 +37,7 @@ def no_key(topic: str, which: str = "this record", **details: Any) -> InvalidRec
     """Return the error for a record without a key in a compacted topic."""
     return InvalidRecord(
         f"topic {topic!r} is compacted, which keeps the newest record of each key, and {which} has no key",
-        hint="send a key, or give the topic cleanup_policy=delete",
+        hint="send a key, or set the topic's cleanup_policy=delete",
         **details,
     )
 

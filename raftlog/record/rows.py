@@ -41,7 +41,7 @@ def as_bytes(given: Any, what: str) -> bytes:
     """Convert a bytes-like object to bytes. Raise InvalidRecord for any other type."""
     if isinstance(given, (bytes, bytearray, memoryview)):
         return bytes(given)
-    message = f"a record's {what} is bytes or None, not {type(given).__name__}"
+    message = f"a record's {what} must be bytes or None, not {type(given).__name__}"
     if what in ("key", "value"):
         raise InvalidRecord(message, hint=f"pass bytes, or give the producer a {what}_serializer")
     raise InvalidRecord(message)
@@ -144,7 +144,7 @@ class ListRows:
     ) -> None:
         values, keys = _listed(values), None if keys is None else _listed(keys)
         if keys is not None and len(keys) != len(values):
-            raise InvalidRecord(f"{len(values)} values and {len(keys)} keys")
+            raise InvalidRecord(f"expected one key per value, got {len(values)} values and {len(keys)} keys")
         check_timestamp(timestamp_ms)
         self._timestamp_ms = timestamp_ms
         self._values, value_lengths = _checked(values, "value")
@@ -191,7 +191,7 @@ class ListRows:
         return compressed(compression, (self._interleave(start, count),), count, at, at), start + count
 
     def _interleave(self, start: int, count: int) -> bytes:
-        assert self._shape is not None, "records of one shape"
+        assert self._shape is not None, "all records must have the same lengths"
         values, keys = self._values[start : start + count], self._keys
         columns: list[Sequence[bytes | None]] = [_record_heads(*self._shape)[:count]]
         if keys is not None:

@@ -78,11 +78,13 @@ class Runs:
             ValueError: the numbers are not a valid packed set.
         """
         if len(packed) % 2:
-            raise ValueError("a set of offsets has an even count of numbers")
+            raise ValueError("a packed set of offsets must have an even count of numbers")
         made = cls()
         if packed:
             if packed[0] < 0 or min(packed[1:]) < 1:
-                raise ValueError("the ranges of a set of offsets do not touch, and none is empty")
+                raise ValueError(
+                    "the ranges of a packed set of offsets must not be negative, empty or adjacent"
+                )
             borders = list(accumulate(packed))
             if borders[-1] > OFFSET_MAX:
                 raise ValueError(f"offset {borders[-1]} is too high")

@@ -48,6 +48,6 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
         size = len(msgspec.msgpack.encode(self))
         if size > SCHEDULE_BYTES_MAX:
             raise RecordTooLarge(
-                f"a schedule has at most {SCHEDULE_BYTES_MAX} bytes, and this one {size}",
+                f"a schedule must have at most {SCHEDULE_BYTES_MAX} bytes, got {size}",
                 limit=SCHEDULE_BYTES_MAX,
             )

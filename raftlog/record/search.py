@@ -13,7 +13,7 @@ from raftlog.errors import ConfigError
 
 BYTES_PREFIX: Final = "hex:"
 TEXT_PREFIX: Final = "text:"
-PATTERN_HELP: Final = "text, or bytes as hex:00ff (text:hex:00ff is that text)"
+PATTERN_HELP: Final = "text, or bytes as hex:00ff (write text:hex:00ff for that literal text)"
 
 
 def parse_pattern(given: str) -> str | bytes:

@@ -151,7 +151,10 @@ class Audit:
         for line in self._lines.values():
             line.write()
         if self._left_out:
-            logger.warning("%d further refusals and failed logins, too many for the log", self._left_out)
+            logger.warning(
+                "%d further denials and failed logins were not logged, because there were too many",
+                self._left_out,
+            )
             self._left_out = 0
         if self._lines:
             self._timer = asyncio.get_running_loop().call_later(REPEAT_S, self._repeat)

@@ -82,7 +82,7 @@ class Authority:
         followed by the name.
         """
         if not 1 <= len(name) <= 64:
-            raise ConfigError(f"a certificate cannot name {name!r}: it takes 1 to 64 characters")
+            raise ConfigError(f"the name in a certificate must have 1 to 64 characters, got {name!r}")
         return self._sign(name, now, x509.oid.ExtendedKeyUsageOID.CLIENT_AUTH)
 
     def _sign(

@@ -43,7 +43,10 @@ class Credentials(msgspec.Struct, frozen=True):
         if mechanism == "OAUTHBEARER" and self.token is not None:
             return _TokenLogin(self.token)
         if mechanism not in HASHES or self.token is not None:
-            raise AuthenticationFailed(f"the broker wants a login by {mechanism!r}, which this client cannot")
+            raise AuthenticationFailed(
+                f"the broker requires a login by {mechanism!r}, which this client's credentials do not "
+                "support"
+            )
         return ScramClient(mechanism, self.user, self.password)
 
     async def renew(self, compute: Callable[[Callable[[], Any]], Awaitable[Any]]) -> Credentials:
@@ -57,11 +60,9 @@ class Credentials(msgspec.Struct, frozen=True):
         try:
             token = await compute(self.token)
         except Exception as error:
-            raise AuthenticationFailed(
-                f"the function for tokens has raised {type(error).__name__}"
-            ) from error
+            raise AuthenticationFailed(f"the token function raised {type(error).__name__}") from error
         if not isinstance(token, str):
-            raise AuthenticationFailed(f"the function for tokens returns no text, but {type(token).__name__}")
+            raise AuthenticationFailed(f"the token function must return a string, got {type(token).__name__}")
         return msgspec.structs.replace(self, token=token)
 
 
@@ -98,7 +99,7 @@ class _TokenLogin:
         return encode_token(self._token)
 
     def prove(self, challenge: bytes) -> bytes:
-        raise AuthenticationFailed("the broker asks for more than the token")
+        raise AuthenticationFailed("the broker sent an unexpected challenge after the token")
 
     def check(self, answer: bytes) -> None:
         """Do nothing, because the broker's TLS certificate has already proved its identity."""
@@ -108,14 +109,14 @@ def check_credentials(user: object, password: object, token: object) -> None:
     """Raise ConfigError unless either a user and a password, or a token, are given."""
     if token is not None:
         if user is not None or password is not None:
-            raise ConfigError("a token names its user: give either token=, or user= and password=")
+            raise ConfigError("a token already names its user: give either token=, or user= and password=")
         if not callable(token) and not (isinstance(token, str) and token):
-            raise ConfigError("token= is a text, or a function that returns one")
+            raise ConfigError("token= must be a non-empty string, or a function that returns one")
         return
     for name, value in (("user", user), ("password", password)):
         if not isinstance(value, str) or not value:
-            raise ConfigError(f"to log in, give user= and password=, or token=: there is no {name}")
+            raise ConfigError(f"to log in, give user= and password=, or token=: the {name} is missing")
         try:
             value.encode()
         except UnicodeEncodeError:
-            raise ConfigError(f"the {name} has characters that UTF-8 does not have") from None
+            raise ConfigError(f"the {name} contains characters that cannot be encoded as UTF-8") from None

@@ -128,7 +128,7 @@ class Authenticator:
         """
         offered = self.mechanisms(is_encrypted=is_encrypted)
         if mechanism not in offered:
-            reason = f"is none of {', '.join(offered)}"
+            reason = f"is not one of {', '.join(offered)}"
             if mechanism in (PLAIN, OAUTHBEARER) and not is_encrypted:
                 reason = "needs TLS"
             elif mechanism == OAUTHBEARER:
@@ -241,7 +241,7 @@ class Authenticator:
             if user is None:
                 return AuthenticationFailed(f"{login.principal} was dropped")
             if user.verifiers.get(login.mechanism) != login.verifier:
-                return AuthenticationFailed(f"{login.principal} has another password now")
+                return AuthenticationFailed(f"the password of {login.principal} has changed")
         return None
 
     def lifetime_ms(self, login: Login | None) -> int:
@@ -380,7 +380,9 @@ class _Token:
         token, wanted = decode_token(message)
         self.name, expires_ms = await authenticator.tokens.check(token, authenticator.users.settings)
         if wanted not in ("", self.name):
-            raise AuthenticationFailed("OAUTHBEARER: a user acts only as itself")
+            raise AuthenticationFailed(
+                "OAUTHBEARER: the authorization id must be empty or match the token's user"
+            )
         return b"", Login(self.name, OAUTHBEARER, expires_ms=expires_ms)
 
 
@@ -393,7 +395,11 @@ def decode_plain(message: bytes) -> tuple[str, str]:
     try:
         identity, name, password = message.decode().split("\0")
     except ValueError:  # This includes UnicodeDecodeError.
-        raise AuthenticationFailed("PLAIN: the message is not [identity] NUL user NUL password") from None
+        raise AuthenticationFailed(
+            "PLAIN: expected a message of the form [identity] NUL user NUL password"
+        ) from None
     if not name or identity not in ("", name):
-        raise AuthenticationFailed("PLAIN: a user acts only as itself")
+        raise AuthenticationFailed(
+            "PLAIN: the user name is required, and the authorization id must be empty or match it"
+        )
     return name, password

@@ -64,12 +64,12 @@ def decode_token(message: bytes) -> tuple[str, str]:
         header, *pairs, last, end = message.decode().split("\1")
         binding, identity, rest = header.split(",")
     except ValueError:  # This includes UnicodeDecodeError.
-        raise AuthenticationFailed("OAUTHBEARER: an invalid message") from None
+        raise AuthenticationFailed("OAUTHBEARER: the message is invalid") from None
     values = dict(pair.split("=", 1) for pair in pairs if "=" in pair)
     scheme, _, token = values.get("auth", "").partition(" ")
     is_whole = binding in ("n", "y") and identity[:2] in ("", "a=") and not rest and not last and not end
     if not is_whole or scheme.lower() != "bearer" or not token:
-        raise AuthenticationFailed("OAUTHBEARER: an invalid message")
+        raise AuthenticationFailed("OAUTHBEARER: the message is invalid")
     return token, identity[2:].replace("=2C", ",").replace("=3D", "=")
 
 
@@ -121,7 +121,7 @@ class Tokens:
             self._keys = await self._compute(partial(read_keys, source))
         except (OSError, ValueError) as error:
             where, why = shown_address(source), shown_error(error, source)
-            logger.warning("oauth_keys=%s cannot be read, the former keys stay: %s", where, why)
+            logger.warning("oauth_keys=%s cannot be read, so the previous keys stay in use: %s", where, why)
 
 
 def read_key_id(token: str) -> str | None:
@@ -183,7 +183,7 @@ def read_claims(token: str, keys: Sequence[Key], settings: SecurityConfig) -> tu
     except ConfigError as error:
         claim = settings.oauth_user_claim
         raise AuthenticationFailed(
-            f"the claim {claim!r} of the token names no user: {error.message}"
+            f"the claim {claim!r} of the token is not a valid user name: {error.message}"
         ) from None
 
 
@@ -204,15 +204,15 @@ def read_keys(source: str) -> list[Key]:
         with open(source, "rb") as file:
             data = file.read(KEYS_BYTES_MAX + 1)
     if len(data) > KEYS_BYTES_MAX:
-        raise ValueError(f"more than {KEYS_BYTES_MAX} bytes")
+        raise ValueError(f"the key set has more than {KEYS_BYTES_MAX} bytes")
     try:
         keys = json.loads(data)["keys"]
         signing = [each for each in keys if each.get("use", "sig") == "sig" and "verify" in _operations(each)]
         found = [key for each in signing for key in _read_key(each)]
     except (AttributeError, TypeError, KeyError) as error:
-        raise ValueError(f"it is no set of keys: {error!r}") from error
+        raise ValueError(f"the content is not a valid JSON Web Key Set: {error!r}") from error
     if not found:
-        raise ValueError("it has no key for signatures")
+        raise ValueError("the key set has no key for signatures")
     return found
 
 
@@ -236,7 +236,7 @@ def _read_key(data: dict[str, Any]) -> Iterator[Key]:
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
     def redirect_request(self, *request: Any) -> NoReturn:
-        raise OSError("the address redirects elsewhere: give that one")
+        raise OSError("the URL redirects elsewhere: set oauth_keys to the final URL")
 
 
 _opener: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}), _NoRedirects)

@@ -35,12 +35,12 @@ def changed_limits(before: Mapping[str, float], changes: Mapping[str, float | No
     for name, value in changes.items():
         if name not in LIMITS:
             close = difflib.get_close_matches(name.replace("-", "_"), LIMITS, n=1)
-            meant = f": did you mean {close[0]!r}?" if close else f"; there are {', '.join(LIMITS)}"
+            meant = f": did you mean {close[0]!r}?" if close else f"; valid limits are {', '.join(LIMITS)}"
             raise ConfigError(f"unknown limit {name!r}{meant}")
         if value is None:
             limits.pop(name, None)
         elif isinstance(value, (int, float)) and 0 < value < math.inf:
             limits[name] = float(value)
         else:
-            raise ConfigError(f"{name}: {value!r} is not a number above 0")
+            raise ConfigError(f"{name} must be a number above 0, got {value!r}")
     return limits

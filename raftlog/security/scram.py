@@ -71,12 +71,12 @@ def make_verifiers(password: str) -> dict[str, Verifier]:
         ConfigError: the password is empty, is not a string, or cannot be encoded as UTF-8.
     """
     if not isinstance(password, str) or not password:
-        raise ConfigError("a password is a text that is not empty")
+        raise ConfigError("a password must be a non-empty string")
     try:
         password.encode()
     except UnicodeEncodeError:
         raise ConfigError(
-            "the password is not encoded in UTF-8"
+            "the password cannot be encoded as UTF-8"
         ) from None  # The original exception would reveal part of the password.
     return {mechanism: make_verifier(password, mechanism) for mechanism in HASHES}
 
@@ -102,16 +102,19 @@ def check_verifier(mechanism: str, verifier: Verifier) -> None:
         ConfigError: the verifier does not fit the mechanism, or has too few or too many iterations.
     """
     if mechanism not in HASHES:
-        raise ConfigError(f"unknown mechanism {mechanism!r}: there are {', '.join(HASHES)}")
+        raise ConfigError(f"unknown mechanism {mechanism!r}: expected one of {', '.join(HASHES)}")
     if not ITERATIONS_MIN <= verifier.iterations <= ITERATIONS_MAX:
         raise ConfigError(
-            f"a password has {ITERATIONS_MIN} to {ITERATIONS_MAX} iterations, not {verifier.iterations}"
+            f"a password must be hashed with {ITERATIONS_MIN} to {ITERATIONS_MAX} iterations, got "
+            f"{verifier.iterations}"
         )
     size = hashlib.new(HASHES[mechanism]).digest_size
     if len(verifier.stored_key) != size or len(verifier.server_key) != size or not verifier.salt:
-        raise ConfigError(f"this is no verifier for {mechanism}")
+        raise ConfigError(
+            f"the verifier is not valid for {mechanism}: a key has the wrong size, or the salt is empty"
+        )
     if len(verifier.salt) > SALT_BYTES_MAX:
-        raise ConfigError(f"a salt has at most {SALT_BYTES_MAX} bytes, not {len(verifier.salt)}")
+        raise ConfigError(f"a salt must have at most {SALT_BYTES_MAX} bytes, got {len(verifier.salt)}")
 
 
 class ScramServer:
@@ -148,7 +151,7 @@ class ScramServer:
         name, nonce = _values(bare, "n", "r")
         self.name = _unescape(name)
         if other not in ("", f"a={name}"):
-            raise AuthenticationFailed("SCRAM: nobody can log in for somebody else (as an authorization id)")
+            raise AuthenticationFailed("SCRAM: the authorization id must be empty or match the user name")
         self.verifier = self._find(self.name)
         self._nonce = nonce + new_nonce()
         salt = base64.b64encode(self.verifier.salt).decode()
@@ -211,7 +214,8 @@ class ScramClient:
             raise AuthenticationFailed("SCRAM: the broker's challenge is not for this login")
         if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:
             raise AuthenticationFailed(
-                f"SCRAM: the broker asks for {count} iterations, not {ITERATIONS_MIN} to {ITERATIONS_MAX}"
+                f"SCRAM: the broker asks for {count} iterations, expected {ITERATIONS_MIN} to "
+                f"{ITERATIONS_MAX}"
             )
         salted = _salted(self._password, self._mechanism, _bytes(salt), iterations)
         client_key = hmac.digest(salted, b"Client Key", digest)
@@ -230,7 +234,9 @@ class ScramClient:
         """
         (signature,) = _values(_text(answer), "v")
         if not self._signature or not hmac.compare_digest(_bytes(signature), self._signature):
-            raise AuthenticationFailed("the broker does not know this user: it is none of the cluster's")
+            raise AuthenticationFailed(
+                "the broker does not know this user's credentials, so it does not belong to the cluster"
+            )
 
 
 def wrong_password() -> AuthenticationFailed:
@@ -251,7 +257,7 @@ def _text(message: bytes) -> str:
     try:
         return message.decode()
     except UnicodeDecodeError:
-        raise AuthenticationFailed("SCRAM: a message is not UTF-8") from None
+        raise AuthenticationFailed("SCRAM: a message is not valid UTF-8") from None
 
 
 def _values(text: str, *names: str) -> list[str]:
@@ -276,7 +282,7 @@ def _bytes(encoded: str) -> bytes:
 
 def _xor(left: bytes, right: bytes) -> bytes:
     if len(left) != len(right):
-        raise AuthenticationFailed("SCRAM: the proof has another length")
+        raise AuthenticationFailed("SCRAM: the proof has the wrong length")
     return (int.from_bytes(left) ^ int.from_bytes(right)).to_bytes(len(left))
 
 
@@ -286,5 +292,7 @@ def _escape(name: str) -> str:
 
 def _unescape(name: str) -> str:
     if name.count("=") != name.count("=2C") + name.count("=3D"):
-        raise AuthenticationFailed("SCRAM: '=' in a user's name is written =3D, and ',' is =2C")
+        raise AuthenticationFailed(
+            "SCRAM: in a user name, '=' must be written =3D and ',' must be written =2C"
+        )
     return name.replace("=2C", ",").replace("=3D", "=")

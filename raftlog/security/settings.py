@@ -34,7 +34,7 @@ def _key_source(text: str) -> str:
     address = urlsplit(text)
     is_local = address.hostname in ("localhost", "127.0.0.1", "::1")
     if not (text.startswith("/") or address.scheme == "https" or (address.scheme == "http" and is_local)):
-        raise ValueError("give an https address, or the absolute path of a file")
+        raise ValueError("expected an https address, or the absolute path of a file")
     return text
 
 
@@ -101,14 +101,16 @@ class SecurityConfig(Settings):
         """
         found = []
         if self.client_certificates == "required" and self.tls != "required":
-            needed = "to log in" if self.login == "required" else "neither certificate nor login"
+            needed = (
+                "only needs to log in" if self.login == "required" else "needs neither certificate nor login"
+            )
             found.append(
-                "client_certificates=required asks only those who connect with TLS, and whoever leaves that "
-                f"away needs {needed}: set tls=required, too"
+                "client_certificates=required applies only to TLS connections, so a client that connects "
+                f"without TLS {needed}: set tls=required, too"
             )
         if self.principal_rules != "DEFAULT" and self.client_certificates == "none":
             found.append(
-                "principal_rules is set and client_certificates=none: nobody is asked for a certificate"
+                "principal_rules is set and client_certificates=none: no client is asked for a certificate"
             )
         of_tokens = [
             name
@@ -116,7 +118,7 @@ class SecurityConfig(Settings):
             if getattr(self, name) != type(self).model_fields[name].default
         ]
         if self.oauth_keys is None and of_tokens:
-            found.append(f"{of_tokens[0]} is set and oauth_keys is not: nobody can log in with a token")
+            found.append(f"{of_tokens[0]} is set and oauth_keys is not: token logins are disabled")
         if self.oauth_keys is not None and self.oauth_audience is None:
             found.append("oauth_audience is not set: only tokens that name no audience are accepted")
         return "; ".join(found) or None

@@ -54,7 +54,9 @@ class PrincipalRules:
             found = _RULE.match(text, position)
             if found is None:
                 wrong = text[position:]
-                raise ConfigError(f"{wrong!r} is no rule: write DEFAULT or RULE:pattern/replacement/")
+                raise ConfigError(
+                    f"{wrong!r} is not a valid rule: write DEFAULT or RULE:pattern/replacement/"
+                )
             default, pattern, replacement, case = found.groups()
             try:
                 with warnings.catch_warnings():
@@ -62,7 +64,7 @@ class PrincipalRules:
                     warnings.simplefilter("ignore", FutureWarning)
                     compiled = re.compile(".*" if default else pattern)
             except (re.error, OverflowError, RecursionError) as error:
-                raise ConfigError(f"{pattern!r} is no regular expression: {error}") from None
+                raise ConfigError(f"{pattern!r} is not a valid regular expression: {error}") from None
             places = [int(each) for each, _ in _PLACE.findall("$0" if default else replacement) if each]
             if max(places, default=0) > compiled.groups:
                 raise ConfigError(f"{pattern!r} has no group {max(places)}")

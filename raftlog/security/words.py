@@ -58,13 +58,13 @@ def parse_user(text: str) -> str:
         ConfigError: the name is invalid or reserved.
     """
     if isinstance(text, str) and len(text) > _NAME_MAX:
-        raise ConfigError(f"a user's name has at most {_NAME_MAX} characters, not {len(text)}")
+        raise ConfigError(f"a user name must have at most {_NAME_MAX} characters, got {len(text)}")
     if not isinstance(text, str) or not text or not text.isprintable():
-        raise ConfigError(f"{text!r} is no name for a user: it has 1 to {_NAME_MAX} printable characters")
+        raise ConfigError(f"a user name must have 1 to {_NAME_MAX} printable characters, got {text!r}")
     if text.lower().startswith(_USER.lower()):
         raise ConfigError(f"{text!r} is a principal: the user's name is {text[len(_USER) :]!r}")
     if text == EVERYBODY or _USER + text in (ANYONE, ANONYMOUS, TRUSTED):
-        raise ConfigError(f"{text!r} has a meaning of its own, so no user can have this name")
+        raise ConfigError(f"{text!r} is reserved, and cannot be used as a user name")
     return text
 
 
@@ -88,9 +88,9 @@ def check_principal(text: str) -> None:
         return
     kind, colon, name = text.rpartition(":")
     if text == _USER or not (name or kind):
-        raise ConfigError(f"{text!r} names nobody: a principal is written as 'User:ann'")
-    wrong = f"there are no principals of type {kind!r} here" if colon else "it has no type"
-    raise ConfigError(f"{text!r} is no principal, because {wrong}: did you mean {_USER + name!r}?")
+        raise ConfigError(f"{text!r} has no user name: write a principal as 'User:ann'")
+    wrong = f"principals of type {kind!r} are not supported" if colon else "it has no type"
+    raise ConfigError(f"{text!r} is not a valid principal, because {wrong}: did you mean {_USER + name!r}?")
 
 
 def parse_host(text: str) -> str:
@@ -105,8 +105,8 @@ def parse_host(text: str) -> str:
         return str(ipaddress.ip_address(text))
     except ValueError:
         raise ConfigError(
-            f"host {text!r} is no IP address: name the one that the client comes from, such as 10.0.0.7, or "
-            "'*' for any; names and ranges are not compared"
+            f"host {text!r} is not an IP address: give the client's address, such as 10.0.0.7, or '*' for "
+            "any; host names and ranges are not supported"
         ) from None
 
 
@@ -118,17 +118,19 @@ def parse_resource(kind: str, name: str | None = None, *, prefix: bool = False) 
     """
     if kind in _ALL_OF_KIND:
         if name is not None or prefix:
-            raise ConfigError(f"{kind!r} are all of them: for one name, write '{kind[:-1]} {name or 'NAME'}'")
+            raise ConfigError(
+                f"{kind!r} means all {kind} and takes no name: for one, write '{kind[:-1]} {name or 'NAME'}'"
+            )
         return _ALL_OF_KIND[kind], ANY_NAME
     found = _KINDS.get(kind)
     if found is None:
         raise ConfigError(f"unknown resource {kind!r}{_closest(kind.replace('_', '-'), RESOURCES)}")
     if found is Resource.CLUSTER:
         if name not in (None, CLUSTER_NAME) or prefix:
-            raise ConfigError(f"there is one cluster: write 'cluster' without {name or '--prefix'!r}")
+            raise ConfigError(f"there is only one cluster: write 'cluster' without {name or '--prefix'!r}")
         return found, CLUSTER_NAME
     if not name:
-        raise ConfigError(f"which {kind}? Name it, or write '{kind}s' for all")
+        raise ConfigError(f"the name of the {kind} is missing: give a name, or write '{kind}s' for all")
     check_name(found, name, prefix)
     return found, name
 
@@ -138,9 +140,9 @@ def check_name(resource: Resource, name: str, prefix: bool) -> None:
     resource.
     """
     if not 0 < len(name) <= _NAME_MAX:
-        raise ConfigError(f"the name of a resource has 1 to {_NAME_MAX} characters, not {len(name)}")
+        raise ConfigError(f"a resource name must have 1 to {_NAME_MAX} characters, got {len(name)}")
     if resource is Resource.CLUSTER and (name != CLUSTER_NAME or prefix):
-        raise ConfigError(f"the cluster's name in ACLs is {CLUSTER_NAME!r}, not {name!r}")
+        raise ConfigError(f"the cluster's name in ACLs must be {CLUSTER_NAME!r}, got {name!r}")
     if resource is Resource.TOPIC and name != ANY_NAME and not (prefix and name in (".", "..")):
         validate_topic_name(name)
 
@@ -157,7 +159,7 @@ def parse_operations(text: str, resource: Resource) -> list[Operation]:
         word = describe_operation(operation)
         if word not in applicable:
             raise ConfigError(
-                f"nobody can {word} a {_WORDS[resource]}: the operations are {', '.join(applicable)}"
+                f"{word} does not apply to a {_WORDS[resource]}: the operations are {', '.join(applicable)}"
             )
     return found
 
@@ -202,7 +204,7 @@ def parse_acls(
         words = list(operations)
     for each in (*words, resource, name or "", host):
         if not isinstance(each, str):
-            raise ConfigError(f"{each!r} is no str, as the words of an ACL are")
+            raise ConfigError(f"the parts of an ACL must be strings, got {each!r}")
     kind, resource_name = parse_resource(resource, name, prefix=prefix)
     pattern = Pattern.PREFIXED if prefix else Pattern.LITERAL
     principal, address = parse_principal(user), parse_host(host)
@@ -230,13 +232,13 @@ def parse_selection(
     given = list(words)
     permission = Permission[given.pop(0).upper()] if given and given[0] in ("allow", "deny") else None
     if not 1 <= len(given) <= 4:
-        raise ConfigError("name ACLs by [allow|deny] USER [OPERATION [RESOURCE [NAME]]]")
+        raise ConfigError("select ACLs with [allow|deny] USER [OPERATION [RESOURCE [NAME]]]")
     kind = name = pattern = None
     if len(given) == 4 or (len(given) == 3 and given[2] not in _WORDS.values()):
         kind, name = parse_resource(*given[2:], prefix=prefix)
         pattern = Pattern.PREFIXED if prefix else Pattern.LITERAL
     elif prefix:
-        raise ConfigError("--prefix needs the name with which others begin")
+        raise ConfigError("--prefix needs a resource name to use as the prefix")
     elif len(given) == 3:
         kind = _KINDS[given[2]]
     address = None if host is None else parse_host(host)
@@ -295,4 +297,4 @@ RESOURCES: Final = (*_KINDS, *_ALL_OF_KIND)
 
 def _closest(word: str, known: Collection[str]) -> str:
     close = difflib.get_close_matches(word, known, n=1)
-    return f": did you mean {close[0]!r}?" if close else f": there are {', '.join(known)}"
+    return f": did you mean {close[0]!r}?" if close else f": expected one of {', '.join(known)}"

@@ -82,7 +82,7 @@ def test_confluent_kafka_manages_topics(cluster: LocalCluster, confluent: AdminC
     assert [len(each.replicas) for each in log.describe_topic("c").partitions] == [2, 2, 2]
     with pytest.raises(KafkaException, match="TOPIC_ALREADY_EXISTS"):
         results(confluent.create_topics([NewTopic("c", 1)]))
-    with pytest.raises(KafkaException, match="no tiered storage"):
+    with pytest.raises(KafkaException, match="tiered storage cannot be set per topic"):
         results(confluent.create_topics([NewTopic("d", 1, config={"remote.storage.enable": "true"})]))
     with pytest.raises(KafkaException, match=r"configuration cleanup\.policy: String must be one of"):
         results(confluent.create_topics([NewTopic("d", 1, config={"cleanup.policy": "x"})]))

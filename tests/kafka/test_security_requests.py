@@ -132,11 +132,11 @@ def test_an_acl_that_could_never_apply_is_refused_and_the_others_are_made(
 ) -> None:
     wrong = [
         (rule("orders", principal="ann"), "did you mean 'User:ann'"),
-        (rule("orders", host="laptop"), "no IP address"),
+        (rule("orders", host="laptop"), "not an IP address"),
         (rule("mine", resource_type=4), "kafka-cluster"),
         (rule("", pattern=3), "1 to 1000 characters"),
-        (rule("orders", pattern=2), "no ACL can have pattern type 2"),
-        (rule("orders", operation=1), "no ACL can have operation type 1"),
+        (rule("orders", pattern=2), "pattern type 2 is not valid"),
+        (rule("orders", operation=1), "operation type 1 is not valid"),
     ]
     answer = client.ask("create_acls", 3, creations=[rule("orders"), *(each for each, _ in wrong)])
     assert answer.results[0].error_code == ErrorCode.none
@@ -240,10 +240,10 @@ def test_quotas(cluster: LocalCluster, client: Client, version: int) -> None:
         assert alter(names, **rate).error_code == ErrorCode.none
     for names, limits, message in [
         (entity(user="ann"), {"producer_byte_rat": 1.0}, "did you mean 'producer_byte_rate'"),
-        (entity(user="ann"), {"producer_byte_rate": -1.0}, "not a number above 0"),
-        (entity(ip="10.0.0.7"), rate, "no quotas for addresses"),
+        (entity(user="ann"), {"producer_byte_rate": -1.0}, "must be a number above 0"),
+        (entity(ip="10.0.0.7"), rate, "not supported for IP addresses"),
         (entity(tenant="a"), rate, "'tenant'"),
-        ([], rate, "that of a user"),
+        ([], rate, "must name one user"),
     ]:
         answer = alter(names, **limits)
         assert answer.error_code == ErrorCode.invalid_request

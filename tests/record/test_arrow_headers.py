@@ -145,8 +145,8 @@ def test_timestamps_before_1970_are_rounded_like_all_others() -> None:
     [
         (pa.array([1.5]), "column 't' holds double"),
         (pa.array(["2026"]), "column 't' holds string"),
-        (pa.array([2**62], pa.timestamp("s")), "column 't' is not milliseconds"),
-        (pa.array([2**64 - 1], pa.uint64()), "column 't' is not milliseconds"),
+        (pa.array([2**62], pa.timestamp("s")), "column 't' cannot be converted to milliseconds"),
+        (pa.array([2**64 - 1], pa.uint64()), "column 't' cannot be converted to milliseconds"),
     ],
 )
 def test_timestamps_that_are_none(given_: Any, text: str) -> None:

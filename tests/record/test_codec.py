@@ -548,4 +548,4 @@ import raftlog.record.codec
     (allowed,) = (each for each in project["dependencies"] if each.startswith("aiokafka"))
     assert f"pip install '{allowed}'" in ended.stderr
     assert "install a wheel" in ended.stderr
-    assert f"aiokafka {metadata.version('aiokafka')}, which is installed" in ended.stderr
+    assert f"the installed aiokafka {metadata.version('aiokafka')} does not provide it" in ended.stderr

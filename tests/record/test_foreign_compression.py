@@ -52,7 +52,7 @@ def test_brokers_keep_what_others_compress(name: str) -> None:
         assert world.fetched(connection) == VALUES
         kind, encode = FOREIGN[name]
         lacking = b"".join(UnsealedBatch((encode(b"\x0e" + bytes(7)),), kind, 2, 0, 0).seal())
-        with pytest.raises(CorruptBatch, match="the header says 2 records, 1 are there"):
+        with pytest.raises(CorruptBatch, match="the header says 2 records, but the batch has 1"):
             world.written(connection, lacking)
 
 
@@ -72,5 +72,5 @@ def test_what_is_cut_damaged_or_too_large_is_refused(name: str) -> None:
 def test_blocks_that_lie_about_their_length_are_refused() -> None:
     framed = snappy_encode(b"text" * 10)
     for length in (-1, 0, 2**31 - 1):
-        with pytest.raises(CorruptBatch, match=f"snappy block of {length} bytes"):
+        with pytest.raises(CorruptBatch, match=f"snappy block claims {length} bytes"):
             decompress(Compression.SNAPPY, framed[:16] + struct.pack(">i", length) + framed[20:])

@@ -141,7 +141,9 @@ def test_the_producer_is_told_which_partition_refused_it_and_goes_on(count: int)
         connection = world.dial(world.leader(1))
         good = batch(b"one", b"two", producer=7, sequence=0)
         bad = announcing(good, count)
-        with pytest.raises(CorruptBatch, match=f"orders/1 .*says {count} records, 2 are there") as caught:
+        with pytest.raises(
+            CorruptBatch, match=f"orders/1 .*says {count} records, but the batch has 2"
+        ) as caught:
             world.written(connection, bad, 1)
         assert (caught.value.topic, caught.value.partition) == ("orders", 1)
         assert not caught.value.retriable

@@ -127,9 +127,9 @@ def test_no_records_are_no_batches() -> None:
 
 
 def test_what_is_no_record_is_refused() -> None:
-    with pytest.raises(InvalidRecord, match="value is bytes or None, not str"):
+    with pytest.raises(InvalidRecord, match="value must be bytes or None, not str"):
         ListRows(["text"], None, 17)  # type: ignore[list-item]
-    with pytest.raises(InvalidRecord, match="key is bytes or None, not int"):
+    with pytest.raises(InvalidRecord, match="key must be bytes or None, not int"):
         ListRows([b"v"], [5], 17)  # type: ignore[list-item]
     with pytest.raises(InvalidRecord, match="2 values and 1 keys"):
         ListRows([b"v", b"v"], [b"k"], 17)

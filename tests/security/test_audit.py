@@ -91,7 +91,9 @@ def test_a_flood_is_one_line_with_a_count(watched: Watched) -> None:
 def test_a_flood_of_different_refusals_takes_little_memory(watched: Watched) -> None:
     lines = watched.do(lambda audit: [refuse(audit, f"t{number}") for number in range(3 * LINES_MAX)])
     assert len(lines) == LINES_MAX
-    assert watched.wait() == [f"{2 * LINES_MAX} further refusals and failed logins, too many for the log"]
+    assert watched.wait() == [
+        f"{2 * LINES_MAX} further denials and failed logins were not logged, because there were too many"
+    ]
 
 
 def test_a_name_is_not_a_line_of_its_own(watched: Watched) -> None:

@@ -135,7 +135,7 @@ def test_a_password_needs_tls(logins: Authenticator) -> None:
     assert "PLAIN" not in logins.mechanisms(is_encrypted=False)
     with pytest.raises(AuthenticationFailed, match="needs TLS"):
         logins.begin("PLAIN", host="10.0.0.7", is_encrypted=False)
-    with pytest.raises(AuthenticationFailed, match="none of SCRAM"):
+    with pytest.raises(AuthenticationFailed, match="not one of SCRAM"):
         logins.begin("GSSAPI", host="10.0.0.7", is_encrypted=True)
 
 
@@ -169,7 +169,7 @@ def test_a_login_counts_while_the_user_has_that_password(
     assert logins.lifetime_ms(login) == 0
     users.put("ann", "other")
     loop.run_for(CHECK_S)
-    assert "another password" in str(connection.error)
+    assert "the password of User:ann has changed" in str(connection.error)
     login = loop.run_until_complete(log_in(logins, "SCRAM-SHA-512", "ann", "other"))
     connection, gone = watch(loop, logins, login), watch(loop, logins, login)
     logins.forget(gone)

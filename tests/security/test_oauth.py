@@ -123,8 +123,8 @@ def test_what_is_accepted(tmp_path: Any) -> None:
         "[Aa]udience": sign(aud="others"),
         "aud": sign(aud=None),
         "[Ii]ssuer": sign(iss="them"),
-        "'sub' of the token names no user": sign(sub=None),
-        "meaning of its own": sign(sub="*"),
+        "'sub' of the token is not a valid user name": sign(sub=None),
+        "is reserved": sign(sub="*"),
         "unknown key": sign(kid="three"),
         "[Ss]ignature": sign()[:-8] + "AAAAAAAA",
         "alg": shared,
@@ -211,8 +211,8 @@ def test_settings_that_do_less_than_their_names_say() -> None:
         ({"client_certificates": "required", "login": "required"}, "needs to log in"),
         ({"client_certificates": "required", "tls": "required"}, None),
         ({"client_certificates": "optional"}, None),
-        ({"principal_rules": "RULE:^CN=(.*)$/$1/"}, "nobody is asked for a certificate"),
-        ({"oauth_issuer": "me"}, "nobody can log in with a token"),
+        ({"principal_rules": "RULE:^CN=(.*)$/$1/"}, "no client is asked for a certificate"),
+        ({"oauth_issuer": "me"}, "token logins are disabled"),
         ({"oauth_keys": "/keys", "oauth_audience": "us"}, None),
     ):
         found = SecurityConfig(**settings).doubt

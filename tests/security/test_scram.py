@@ -80,7 +80,7 @@ def test_a_user_may_name_itself_as_the_one_to_be(other: str, succeeds: bool) -> 
     client = ScramClient("SCRAM-SHA-256", "a=b", "sécret ², =")
     bare = client.first().decode().removeprefix("n,,")
     if not succeeds:
-        with pytest.raises(AuthenticationFailed, match="for somebody else"):
+        with pytest.raises(AuthenticationFailed, match="authorization id must be empty or match"):
             server.challenge(f"n,{other},{bare}".encode())
         return
     challenge = server.challenge(f"n,{other},{bare}".encode())
@@ -97,11 +97,11 @@ def test_a_user_may_name_itself_as_the_one_to_be(other: str, succeeds: bool) -> 
 def test_a_server_that_does_not_know_the_user() -> None:
     client = ScramClient("SCRAM-SHA-256", "ann", "secret")
     server = ScramServer("SCRAM-SHA-256", lambda _: VERIFIERS["SCRAM-SHA-256"])
-    with pytest.raises(AuthenticationFailed, match="none of the cluster's"):
+    with pytest.raises(AuthenticationFailed, match="does not belong to the cluster"):
         client.check(SIGNATURE)
     challenge = server.challenge(client.first())
     client.prove(challenge)
-    with pytest.raises(AuthenticationFailed, match="none of the cluster's"):
+    with pytest.raises(AuthenticationFailed, match="does not belong to the cluster"):
         client.check(SIGNATURE)
     for other in (challenge.replace(b"i=4096", b"i=1"), challenge.replace(b"i=4096", b"i=999999999")):
         with pytest.raises(AuthenticationFailed, match="iterations"):

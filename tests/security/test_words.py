@@ -62,15 +62,15 @@ def test_several_operations():
         (("ann", "raed", "topic", "orders"), {}, "did you mean 'read'"),
         (("ann", "read", "topik", "orders"), {}, "did you mean 'topic'"),
         (("ann", "read", "transactional_id", "x"), {}, "did you mean 'transactional-id'"),
-        (("ann", "write", "group", "billing"), {}, "nobody can write a group"),
+        (("ann", "write", "group", "billing"), {}, "write does not apply to a group"),
         (("ann", "read", "topic"), {}, "'topics' for all"),
         (("ann", "read", "topics", "orders"), {}, "'topic orders'"),
-        (("ann", "alter", "cluster", "mine"), {}, "there is one cluster"),
+        (("ann", "alter", "cluster", "mine"), {}, "there is only one cluster"),
         (("user:ann", "read", "topics"), {}, "the user's name is 'ann'"),
-        (("User:", "read", "topics"), {}, "names nobody"),
-        (("ann", "read", "topics"), {"host": "laptop"}, "no IP address"),
-        (("ann", "read", "topics"), {"host": "10.0.0.0/8"}, "no IP address"),
-        (("", "read", "topics"), {}, "no name"),
+        (("User:", "read", "topics"), {}, "has no user name"),
+        (("ann", "read", "topics"), {"host": "laptop"}, "not an IP address"),
+        (("ann", "read", "topics"), {"host": "10.0.0.0/8"}, "not an IP address"),
+        (("", "read", "topics"), {}, "a user name must have 1 to"),
     ],
 )
 def test_an_error_says_what_was_meant(words, options, message):
@@ -92,7 +92,7 @@ def test_names_that_no_user_can_have(name):
 
 
 def test_an_error_does_not_repeat_a_name_that_is_too_long():
-    with pytest.raises(ConfigError, match="at most 1000 characters, not 100000") as caught:
+    with pytest.raises(ConfigError, match="at most 1000 characters, got 100000") as caught:
         parse_user("x" * 100_000)
     assert "xx" not in str(caught.value)
 
@@ -120,7 +120,7 @@ def test_words_choose_acls():
     for wrong in ("", "allow", "ann raed", "ann read topik", "ann read topic logs now"):
         with pytest.raises(ConfigError):
             chosen(wrong)
-    with pytest.raises(ConfigError, match="needs the name"):
+    with pytest.raises(ConfigError, match="needs a resource name"):
         chosen("ann read topic", prefix=True)
 
 
@@ -138,7 +138,7 @@ def test_super_users_are_principals():
     assert changed_settings({"tls": "required"}, {"tls": None}) == {}
     for value, message in [
         ("root", "did you mean 'User:root'"),
-        ("Group:ops", "no principals of type 'Group'"),
+        ("Group:ops", "principals of type 'Group' are not supported"),
     ]:
         with pytest.raises(ConfigError, match=message):
             SecurityConfig(super_users=[value])
