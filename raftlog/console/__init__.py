@@ -1,12 +1,12 @@
-"""The console: a page in the browser that shows what is in a cluster, and who is behind.
+"""The console: a web UI that shows what is in a cluster and which groups are behind.
 
-``raftlog console`` and ``raftlog.console(log)`` start it. It is an ordinary client with a small web server
-on the loopback interface. The browser gets plain ES modules and CSS from ``static/``. There is no build
-step: a change shows when the page is loaded again.
+``raftlog console`` and ``raftlog.console(log)`` start the console. It is an ordinary client with a small web
+server on the loopback interface. The browser loads plain ES modules and CSS from ``static/``. There is no
+build step, so a change takes effect when the page is reloaded.
 
-To add a page "Greetings":
+To add a page called "Greetings":
 
-1. Write ``greetings.py``, which answers the page's questions, and name it in ``server.PAGES``::
+1. Write ``greetings.py``, which serves the page's API, and add it to ``server.PAGES``::
 
        routes = web.RouteTableDef()
 
@@ -15,11 +15,11 @@ To add a page "Greetings":
            site = request.app[SITE]
            return answer(await site.log.describe_topic(request.match_info["topic"]))
 
-   ``site.log`` is a :class:`raftlog.aio.Log`. A RaftlogError becomes an answer with its message. What many
-   pages ask for is in ``site.sampler.latest``, which costs the brokers nothing. Only GET and the plans
-   of actions work without ``--write``.
+   ``site.log`` is a :class:`raftlog.aio.Log`. A RaftlogError becomes an error response with the error's
+   message. Data that many pages need is cached in ``site.sampler.latest``, and reading it puts no load on the
+   brokers. Without ``--write``, only GET requests and the plans (previews) of actions are allowed.
 
-2. Write ``static/pages/greetings.js``, and name it in ``static/routes.js``::
+2. Write ``static/pages/greetings.js``, and add it to ``static/routes.js``::
 
        import { h } from "../dom.js";
 
@@ -30,21 +30,21 @@ To add a page "Greetings":
          });
        }
 
-   ``view.live`` calls the function at once and every two seconds while the page can be seen. ``view.show``
-   changes only what differs, so focus and selection stay. ``h`` writes strings as text and never as markup.
-   ``static/view.js`` describes the rest.
+   ``view.live`` calls the function immediately, and then every two seconds while the page is visible.
+   ``view.show`` updates only the elements that differ, which preserves focus and selection. ``h`` inserts
+   strings as text, never as markup. ``static/view.js`` describes the rest.
 
-3. Name the module in the console's layers in ``pyproject.toml``, and test it in ``tests/console`` with the
-   fixture ``browser``. Commit fc09ce0 adds three pages.
+3. Add the module to the console's import layers in ``pyproject.toml``, and test it in ``tests/console`` with
+   the ``browser`` fixture. For an example, see commit fc09ce0, which adds three pages.
 
-To let a page change something, write an action in ``actions/``, name it in ``acting.ACTIONS``, and open its
-dialog with ``act`` of ``static/action.js``. ``tests/console/test_actions.py`` runs its command in a shell,
-and compares what both have done.
+To let a page change the cluster, write an action in ``actions/``, register it in ``acting.ACTIONS``, and open
+its dialog with ``act`` from ``static/action.js``. ``tests/console/test_actions.py`` runs both the action and
+its equivalent shell command, and compares their effects.
 
-In this package, imports run downwards: ``server``; the pages, ``acting`` and ``guard``; ``actions``; what
-pages share, such as ``listing`` and ``site``; ``answers``, ``commands`` and ``sampler``; ``series``. The page
-``records`` reads with ``record_scan`` and ``record_follow``, which show what ``record_rows`` makes of a
-batch.
+The modules form layers, and each imports only from the layers below it. From top to bottom: ``server``; the
+pages, ``acting`` and ``guard``; ``actions``; helpers shared by pages, such as ``listing`` and ``site``;
+``answers``, ``commands`` and ``sampler``; ``series``. The ``records`` page reads with ``record_scan`` and
+``record_follow``, which use ``record_rows`` to turn batches into rows.
 """
 
 from __future__ import annotations
@@ -64,22 +64,23 @@ if TYPE_CHECKING:
 def start(
     log: Log | aio.Log | None = None, port: int = 0, open_browser: bool = False, write: bool = False
 ) -> Console:
-    """Serve the console in the background: ``raftlog.console(log)``.
+    """Start the web console in a background thread. Call this function as ``raftlog.console(log)``.
 
     Args:
-        log: the cluster. None: the one that :func:`raftlog.connect` finds. The console has connections of its
-            own, with the same permissions.
-        port: of the loopback interface; 0: any free one.
-        open_browser: also open the page in this machine's browser.
-        write: let the page change things: topics, records, tasks, offsets, transactions and who may do what.
+        log: The cluster to show. Defaults to the cluster that :func:`raftlog.connect` finds. The console
+            opens its own connections, with the same permissions as ``log``.
+        port: The port to listen on, on the loopback interface. Pass 0 to use any free port.
+        open_browser: Whether to open the console in this machine's browser.
+        write: Whether the console may change topics, records, tasks, offsets, transactions, users,
+            permissions and quotas.
 
     Returns:
-        A handle with ``url`` and ``close()``. The URL contains a token, without which the console answers
-        nobody.
+        A handle with ``url`` and ``close()``. The URL contains a secret token, and the console rejects API
+        requests that do not have it.
 
     Raises:
-        ConfigError: the port is taken, or the extra ``raftlog[console]`` is not installed.
-        NotRunning, ConnectionLost: ``log`` is None, and there is no cluster.
+        ConfigError: The port is in use, or the extra ``raftlog[console]`` is not installed.
+        NotRunning, ConnectionLost: ``log`` is None and no cluster was found.
     """
     if find_spec("aiohttp") is None:
         raise ConfigError("the console needs one more package: pip install 'raftlog[console]'")
@@ -93,7 +94,10 @@ def start(
 
 
 class _CallablePackage(ModuleType):
-    """``raftlog.console`` is a function for users, and Python puts the package in its place."""
+    """Makes this package callable.
+
+    Users call ``raftlog.console`` as a function, but importing the package binds that name to the module.
+    """
 
     def __call__(
         self,
@@ -102,7 +106,7 @@ class _CallablePackage(ModuleType):
         open_browser: bool = False,
         write: bool = False,
     ) -> Console:
-        """See :func:`start`."""
+        """Start the console. See :func:`start`."""
         return start(log, port, open_browser, write)
 
 

@@ -1,4 +1,4 @@
-"""The page Access: users, permissions and quotas."""
+"""The API of the Access page, which lists users, permissions and quotas."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _SORTS: Final = {
 
 @routes.get("/api/access/{kind:users|permissions|quotas}")
 async def access(request: web.Request) -> web.Response:
-    """One page of the users, permissions or quotas, and how many there are of each."""
+    """Return one page of the users, permissions or quotas, together with the total number of each."""
     site, kind = request.app[SITE], request.match_info["kind"]
     found = await site.answers.get("security", KEPT_S, site.log.describe_security)
     if kind == "users":
@@ -99,7 +99,7 @@ def _quota(quota: QuotaDescription) -> dict[str, Any]:
 
 
 def _said(name: str, limit: float) -> str:
-    """A limit as it can be typed again."""
+    """Format a quota limit in a form that the quota dialog accepts as input, such as "1GiB"."""
     if not limit.is_integer():
         return str(limit)
     return say_size(int(limit)) if is_byte_rate(name) else str(int(limit))

@@ -1,4 +1,7 @@
-"""Plans and runs actions. Nothing is run but the plan that the user has seen."""
+"""The endpoints that plan (preview) and run actions.
+
+An action runs only if its plan is still the one that the user saw in the dialog.
+"""
 
 from __future__ import annotations
 
@@ -36,14 +39,21 @@ ACTIONS: Final[dict[str, type[Action]]] = {
 
 @routes.post(PLANS + "{action}")
 async def plan(request: web.Request) -> web.Response:
-    """What the action in the body would do. It is a POST because of its size, and changes nothing."""
+    """Return the plan (preview) of the action in the request body.
+
+    This endpoint changes nothing. It uses POST only because an action can be too large for a URL.
+    """
     found = await (await _action(request)).plan(request.app[SITE])
     return answer({"plan": found, "seal": found.seal})
 
 
 @routes.post("/api/do/{action}")
 async def run(request: web.Request) -> web.Response:
-    """Run the action in the body. Parameters: ``seal``, of its plan, and what the user has ``typed``."""
+    """Run the action in the request body.
+
+    The query parameter ``seal`` is the hash of the plan that the user saw, and ``typed`` is the name that the
+    user typed as confirmation.
+    """
     site, action = request.app[SITE], await _action(request)
     found = await action.plan(site)
     if request.query.get("seal") != found.seal:
@@ -52,7 +62,7 @@ async def run(request: web.Request) -> web.Response:
         raise ConfigError(f"nothing was done: type {found.asks!r} to confirm it")
     try:
         return answer({"said": await action.run(site)})
-    finally:  # a part of it may be done, too
+    finally:  # a failed action may still have been partly applied
         await site.changed()
 
 

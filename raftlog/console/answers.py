@@ -1,4 +1,4 @@
-"""Answers of the brokers that several open pages ask for at the same time."""
+"""A short-lived cache of broker responses that several open pages request at the same time."""
 
 from __future__ import annotations
 
@@ -12,13 +12,17 @@ T = TypeVar("T")
 
 
 class SharedAnswers:
-    """Asks once for all who want to know the same within some seconds."""
+    """Caches broker responses for a few seconds, and lets concurrent callers share one request."""
 
     def __init__(self) -> None:
         self._known: dict[str, tuple[float, asyncio.Task[Any]]] = {}
 
     async def get(self, name: str, kept_s: float, ask: Callable[[], Awaitable[T]]) -> T:
-        """Return the last answer to the question ``name``, or call ``ask`` if it is older than ``kept_s``."""
+        """Return the cached response for the key ``name``, or call ``ask`` to fetch it.
+
+        A response expires ``kept_s`` seconds after it was requested. A request that is still in flight is
+        shared, however old it is.
+        """
         now = asyncio.get_running_loop().time()
         self._known = {
             each: (asked_at, task)
@@ -27,13 +31,13 @@ class SharedAnswers:
         }
         if name not in self._known:
             asking = asyncio.ensure_future(_call(ask))
-            asking.add_done_callback(ignore_exception)  # the browser may be gone by then
+            asking.add_done_callback(ignore_exception)  # the browser may have disconnected by then
             self._known[name] = (now, asking)
         answer: T = await asyncio.shield(self._known[name][1])
         return answer
 
     def forget(self) -> None:
-        """Ask anew, because something was changed."""
+        """Clear the cache. Called after the console has changed the cluster."""
         self._known.clear()
 
 

@@ -1,5 +1,8 @@
-"""The page Archive: what the loss of all disks would cost now. It shows what the brokers say, and does not
-open the store, for which this machine may have no credentials."""
+"""The API of the Archive page, which shows how much data would be lost if all disks failed now.
+
+The page shows only what the brokers report. It does not open the object store, because this machine may have
+no credentials for it.
+"""
 
 from __future__ import annotations
 
@@ -19,19 +22,20 @@ KEPT_S: Final = 1.5
 
 @routes.get("/api/archive")
 async def archive(request: web.Request) -> web.Response:
-    """The state of the archive; ``url`` is None if there is none."""
+    """Return the state of the archive. ``url`` is None if the cluster has no archive."""
     site = request.app[SITE]
     seen = await site.look()
     cluster = seen.cluster
     urls = [each.archive for each in cluster.brokers]
     urls += [
         (each.settings or {}).get("archive", "") for each in cluster.brokers
-    ]  # until they have opened it
+    ]  # Fall back to the configured URL, for brokers that have not opened the archive yet.
     url = next(filter(None, urls), None)
     if url is None and unsaved_s(cluster) is None:
         if all(each.state == "lost" for each in cluster.brokers):
             raise ConnectionLost("no broker says whether there is an archive")
-        # brokers tell of the archive and of users only those who may describe the cluster
+        # Brokers hide the archive from users who may not describe the cluster. This request needs the same
+        # permission, so such a user gets PermissionDenied instead of being told that there is no archive.
         await site.answers.get("security", KEPT_S, site.log.describe_security)
         return answer({"url": None})
     return answer(

@@ -1,4 +1,4 @@
-"""The page One broker: its replicas and its settings."""
+"""The API of the page for a single broker, which shows its replicas and settings."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SORTS: Final[dict[str, Callable[[ReplicaRow], Any]]] = {
 
 @routes.get("/api/brokers/{broker}")
 async def broker(request: web.Request) -> web.Response:
-    """One broker, with one page of its replicas."""
+    """Return the details of one broker, with one page of its replicas."""
     seen, number = await request.app[SITE].look(), parse_number(request.match_info["broker"], "broker")
     found = next((each for each in seen.cluster.brokers if each.id == number), None)
     if found is None:

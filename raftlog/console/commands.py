@@ -1,4 +1,4 @@
-"""The commands with which a shell does what the console is about to do."""
+"""Builds the shell commands that are equivalent to the console's actions."""
 
 from __future__ import annotations
 
@@ -12,27 +12,30 @@ if TYPE_CHECKING:
     from raftlog.client.extension import Bootstrap
 
 Option: TypeAlias = tuple[str, object]
-"""Its name and its value. True makes it a flag; with None or False it is left out."""
+"""A command-line option as (name, value). True gives a bare flag, and None or False omits the option."""
 
 
 class Shell:
-    """Writes commands for the cluster and the user of a console. They have no password and no token.
+    """Builds shell commands that address the console's cluster as the console's user.
+
+    The commands never contain a password or a token.
 
     Args:
-        bootstrap: how the console reaches its cluster.
+        bootstrap: The connection details of the console's cluster.
     """
 
     def __init__(self, bootstrap: Bootstrap) -> None:
         self.variables = "".join(f"{name}={shell_word(value)} " for name, value in _variables(bootstrap))
-        """What stands before each ``raftlog``."""
+        """The environment variable assignments to put in front of each ``raftlog`` command."""
 
     def command(self, fixed: str, values: Sequence[object] = (), options: Iterable[Option] = ()) -> str:
-        """A command in which every value is one word, and never an option.
+        """Build a command line in which each value is quoted as one word and cannot be mistaken for an
+        option.
 
         Args:
-            fixed: its first words, such as "raftlog topics create".
-            values: its arguments.
-            options: a name may occur several times.
+            fixed: The command's first words, such as "raftlog topics create".
+            values: The positional arguments.
+            options: The options as (name, value) pairs. A name may be repeated.
         """
         given, named = [str(each) for each in values], []
         for name, value in options:
@@ -43,14 +46,14 @@ class Shell:
 
 
 def piped(line: str, command: str) -> str:
-    """A command that gets this line as its input."""
+    """Return a shell pipeline that sends ``line`` to the standard input of ``command``."""
     return f"printf '%s\\n' {shell_word(line)} | {command}"
 
 
 def _variables(bootstrap: Bootstrap) -> list[tuple[str, str]]:
     credentials = bootstrap.credentials
     user = [("RAFTLOG_USER", credentials.user)] if credentials is not None and credentials.user else []
-    if credentials is None or credentials.server_name:  # Ray has said where the brokers are
+    if credentials is None or credentials.server_name:  # the brokers were discovered through Ray
         is_usual = bootstrap.name == "default" == (os.environ.get("RAFTLOG_CLUSTER") or "default")
         return user if is_usual else [("RAFTLOG_CLUSTER", bootstrap.name), *user]
     servers = (f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in bootstrap.addresses)

@@ -1,4 +1,4 @@
-"""The pages Groups and One group, with the reset of its offsets."""
+"""The API of the pages that list consumer groups, show one group and reset its offsets."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from raftlog.record.gap import offsets_between
 routes = web.RouteTableDef()
 
 SPARK_POINTS: Final = 40
-"""How many values a small line in a table has."""
+"""The maximum number of points in a sparkline in a table."""
 TREND_S: Final = 60.0
-"""From how long ago on the trend of a lag is computed."""
+"""The time window over which the trend of a group's lag is computed."""
 
 
 class GroupRow(msgspec.Struct, frozen=True):
-    """A group in the list."""
+    """One row of the list of consumer groups."""
 
     name: str
     state: str
@@ -38,16 +38,19 @@ class GroupRow(msgspec.Struct, frozen=True):
     topics: list[str]
     lag: int
     doubt: str
-    """Whether the lag counts from the first record: "", "not committed" or "partly committed"."""
+    """A note for groups whose lag is counted from the first record because offsets are missing.
+
+    The value is "not committed" or "partly committed", or empty if the group has committed all its offsets.
+    """
     trend: float | None
-    """How many records per second the lag grows; None: not known yet."""
+    """The growth of the lag in records per second, or None until there are two samples."""
     history: list[tuple[float, float]]
-    """(time, lag) over the last hour."""
+    """The group's lag over the last hour, as (time, lag) points."""
 
 
 @routes.get("/api/groups")
 async def groups(request: web.Request) -> web.Response:
-    """One page of the groups."""
+    """Return one page of the list of consumer groups."""
     site = request.app[SITE]
     seen = await site.look()
     sorts = {
@@ -86,7 +89,7 @@ def _row(group: GroupDescription, sampler: Sampler, history: int = SPARK_POINTS)
 
 
 def _trend(series: Series | None) -> float | None:
-    """How fast a value grows, per second; None: not known yet."""
+    """Return how much the value has recently grown per second, or None if there are too few points."""
     if series is None:
         return None
     points = series.points()
@@ -102,7 +105,7 @@ def _trend(series: Series | None) -> float | None:
 
 
 class OffsetRow(msgspec.Struct, frozen=True):
-    """A partition that a group reads."""
+    """A group's committed offset and lag in one partition."""
 
     topic: str
     partition: int
@@ -116,11 +119,15 @@ class OffsetRow(msgspec.Struct, frozen=True):
 
 @routes.get("/api/group")
 async def group(request: web.Request) -> web.Response:
-    """One group, with one page of its partitions. Its name is a parameter, because it may be any text."""
+    """Return the details of one group, with one page of its partitions.
+
+    The group's name is a query parameter, not part of the path, because it can contain any character.
+    """
     site = request.app[SITE]
     seen = await site.look()
     name = request.query.get("name", "")
-    found = seen.groups.get(name) or await site.log.describe_group(name)  # it may be newer than the sample
+    # The group may have been created after the last sample.
+    found = seen.groups.get(name) or await site.log.describe_group(name)
     offsets = page_of(
         request,
         found.offsets,
@@ -186,28 +193,31 @@ def _by_topic(partitions: Sequence[tuple[str, int]]) -> dict[str, list[int]]:
 
 
 class Reset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A reset that the user has seen a preview of."""
+    """The body of a request to reset a group's offsets to those that the user saw in the preview."""
 
     group: str
     topic: str
     offsets: dict[Annotated[int, Meta(ge=0)], Annotated[int, Meta(ge=0, le=OFFSET_MAX)]]
-    """Partition -> the offset of the next record to read."""
+    """Maps each partition to the offset of the next record that the group should read."""
 
 
 class PreviewRow(msgspec.Struct, frozen=True):
-    """What a reset would do in a partition."""
+    """The effect that an offset reset would have on one partition."""
 
     partition: int
     committed: int | None
     offset: int
     moves: int
-    """How many offsets outside of gaps the group would go forward."""
+    """How many offsets the group would move forward (negative for backward), not counting offset gaps."""
 
 
 @routes.get("/api/group/reset")
 async def preview(request: web.Request) -> web.Response:
-    """What a reset would do: for each partition the committed and the new offset. ``to`` is "earliest",
-    "latest", "time" (with ``ms`` since the epoch) or "offset" (with ``partition`` and ``offset``)."""
+    """Preview an offset reset: return the committed offset and the new offset of each partition.
+
+    The parameter ``to`` is "earliest", "latest", "time" (with ``ms`` since the epoch) or "offset" (with
+    ``partition`` and ``offset``).
+    """
     site = request.app[SITE]
     name, topic = request.query.get("name", ""), request.query.get("topic", "")
     targets = await GroupAdmin(cluster_of(site.log)).targets(topic, _target(request, topic))
@@ -219,7 +229,7 @@ async def preview(request: web.Request) -> web.Response:
         committed = {(each.topic, each.partition): each.committed for each in described.offsets}
     rows = []
     for place, offset in sorted(targets.items()):
-        assert isinstance(offset, int)  # a pair only if the user has given metadata
+        assert isinstance(offset, int)  # a target is a tuple only if it was given with commit metadata
         at = committed.get(place)
         moves = 0 if at is None else offsets_between(at, offset) - offsets_between(offset, at)
         rows.append(PreviewRow(place.partition, at, offset, moves))
@@ -249,7 +259,7 @@ def _target(request: web.Request, topic: str) -> ResetTo:
 
 @routes.post("/api/group/reset")
 async def reset(request: web.Request) -> web.Response:
-    """Set the offsets that the preview has shown."""
+    """Reset the group to the offsets that were shown in the preview."""
     wish = await told(request, Reset)
     offsets = {(wish.topic, partition): offset for partition, offset in wish.offsets.items()}
     done = await request.app[SITE].log.reset_offsets(wish.group, wish.topic, offsets)

@@ -1,10 +1,12 @@
-"""Who may ask the console what.
+"""Access control for the console's web server.
 
-Every web page that a browser has open can send requests to servers on the loopback interface, and so can
-every other user of the machine. So a request has to name this server as its host, which a page of another
-name cannot do (DNS rebinding), and has to come from the console's own pages, as far as the browser says where
-it comes from. Answers about the cluster need the console's token as well. The page sends it in a header,
-which pages of other origins cannot add. There is no cookie that they could use.
+Any web page that is open in a browser can send requests to servers on the loopback interface, and so can any
+other user of the machine. The console therefore makes three checks:
+
+- The Host header must be a loopback name. This defeats DNS rebinding.
+- If the browser sends an Origin header, it must be the console's own origin.
+- API requests must carry the console's token. The page sends the token in a header, which pages from other
+  origins cannot add. The console sets no cookie that those pages could exploit.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ _NO_ANSWER: Final = 503
 
 
 def guard(token: str) -> Middleware:
-    """Make the middleware that all requests pass."""
+    """Create the middleware that checks every request and turns a RaftlogError into a JSON response."""
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -69,7 +71,7 @@ def guard(token: str) -> Middleware:
 
 
 def _refusal(request: web.Request, token: str) -> tuple[int, str] | None:
-    """Why a request is not answered, with its status; None: it is."""
+    """Return the HTTP status and the reason for rejecting the request, or None if it is allowed."""
     if _host_of(request) not in HOSTS:
         return 403, "the console answers as 127.0.0.1 and localhost only"
     origin = request.headers.get("Origin")
@@ -90,7 +92,7 @@ def _refusal(request: web.Request, token: str) -> tuple[int, str] | None:
 
 
 def _host_of(request: web.Request) -> str | None:
-    """The name by which the browser knows this server, without the port; None: it is no name."""
+    """Return the host name in the request's Host header without the port, or None if it is malformed."""
     try:
         return urlsplit(f"//{request.host}").hostname
     except ValueError:
@@ -98,6 +100,9 @@ def _host_of(request: web.Request) -> str | None:
 
 
 async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
-    """Tell the browser to load and run nothing but the console's own files. For ``on_response_prepare``."""
+    """Add caching headers, and security headers that let the browser load only the console's own files.
+
+    This function is an ``on_response_prepare`` hook.
+    """
     response.headers.update(HEADERS)
     response.headers["Cache-Control"] = "no-store" if request.path.startswith(_API) else "no-cache"

@@ -1,4 +1,4 @@
-"""Long tables, searched, sorted and cut into pages here: a browser gets only the rows that it shows."""
+"""Server-side search, sorting and pagination, so that the browser receives only the rows that it shows."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROWS: Final = 50
 ROWS_MAX: Final = 1000
 OFFSET_MAX: Final = 2**63 - 1
 _DIGITS_MAX: Final = len(str(OFFSET_MAX))
-"""Python refuses to convert thousands of digits."""
+"""Longer numbers are rejected before parsing, because ``int()`` raises an error for thousands of digits."""
 _SHOWN_MAX: Final = 40
 
 
@@ -26,19 +26,22 @@ def page_of(
     sorts: Mapping[str, Callable[[Row], Any]],
     show: Callable[[Row], Any] = lambda row: row,
 ) -> dict[str, Any]:
-    """Return one page of a table: ``rows``, ``total`` (how many there are that fit the search), ``page`` and
-    ``pages``.
+    """Search, sort and paginate a table.
 
     Args:
-        request: its parameters are ``search`` (words that all have to occur, in any case), ``sort`` (a name
-            in ``sorts``, with "-" before it: the largest first), ``page`` (from 1) and ``rows``.
-        rows: all of them, in the order that counts where the sort leaves a choice.
-        searched: returns the text of a row in which to search.
-        sorts: what there is to sort by. Rows of which it is None come last.
-        show: makes what the page gets of a row. Called only for those that are on it.
+        request: The request, with these query parameters: ``search`` (words that must all occur, ignoring
+            case), ``sort`` (a key of ``sorts``, prefixed with "-" for descending order), ``page`` (counted
+            from 1) and ``rows`` (the page size).
+        rows: All rows of the table. Their order is used to break ties when sorting.
+        searched: A function that returns the searchable text of a row.
+        sorts: Maps each sort name to a key function. Rows whose key is None come last.
+        show: Converts a row for the response. It is called only for the rows on the requested page.
+
+    Returns:
+        A dict with ``rows``, ``total`` (the number of rows that match the search), ``page`` and ``pages``.
 
     Raises:
-        ConfigError: a parameter is not one of these.
+        ConfigError: A query parameter is invalid.
     """
     words = request.query.get("search", "").lower().split()
     found = [row for row in rows if all(word in searched(row).lower() for word in words)]
@@ -62,28 +65,28 @@ def page_of(
 
 
 def number(request: web.Request, name: str, default: int, lowest: int = 1, highest: int = 2**53) -> int:
-    """Return a parameter that is a number.
+    """Return the query parameter ``name`` as an integer.
 
     Raises:
-        ConfigError: it is something else.
+        ConfigError: The parameter is not an integer from ``lowest`` to ``highest``.
     """
     return parse_number(request.query.get(name, str(default)), name, lowest, highest)
 
 
 def flag(request: web.Request, name: str) -> bool:
-    """Return whether a parameter is 1. Without it, it is 0.
+    """Return True if the query parameter ``name`` is 1, and False if it is 0 or absent.
 
     Raises:
-        ConfigError: it is something else.
+        ConfigError: The parameter has any other value.
     """
     return bool(number(request, name, 0, lowest=0, highest=1))
 
 
 def parse_number(text: str, name: str, lowest: int = 0, highest: int = OFFSET_MAX) -> int:
-    """Return the number that somebody has written as the parameter ``name``. Blanks around it do not count.
+    """Parse the user's input for the parameter ``name`` as an integer, ignoring surrounding whitespace.
 
     Raises:
-        ConfigError: it is none, or not from ``lowest`` to ``highest``.
+        ConfigError: The input is not an integer from ``lowest`` to ``highest``.
     """
     digits = text.strip()
     is_number = digits.isascii() and digits.isdecimal() and len(digits) <= _DIGITS_MAX

@@ -1,4 +1,4 @@
-"""The page Overview, and the line about the cluster's health that all pages show."""
+"""The API of the Overview page, and of the cluster health banner that appears on every page."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from raftlog.console.site import SITE, answer
 routes = web.RouteTableDef()
 
 CAUSES_MAX: Final = 10
-"""The pages of the brokers have the others."""
+"""The maximum number of causes of replica lag on the Overview page. The broker pages show the rest."""
 
 
 @routes.get("/api/status")
 async def status(request: web.Request) -> web.Response:
-    """What is shown above every page."""
+    """Return the cluster's health, for the banner above every page."""
     site = request.app[SITE]
     seen = await site.sampler.sample()
     return answer(
@@ -38,7 +38,7 @@ async def status(request: web.Request) -> web.Response:
 
 @routes.get("/api/overview")
 async def overview(request: web.Request) -> web.Response:
-    """Brokers, totals and rates."""
+    """Return the brokers, totals and traffic rates for the Overview page."""
     site = request.app[SITE]
     seen = await site.sampler.sample()
     if seen is None:
@@ -46,7 +46,8 @@ async def overview(request: web.Request) -> web.Response:
     partitions = [each for topic in seen.topics.values() for each in topic.partitions]
     internal = sum(len(topic.partitions) for topic in seen.cluster.internal)
     behind = causes(seen)
-    dead = {each.topic: each.dead for each in seen.queues if each.dead is not None}  # groups share them
+    # Count dead letters once per topic, because all groups of a topic share them.
+    dead = {each.topic: each.dead for each in seen.queues if each.dead is not None}
     return answer(
         {
             "trouble": site.sampler.trouble,

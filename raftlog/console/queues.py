@@ -1,4 +1,4 @@
-"""The page Queues: how many tasks wait and run, and who takes them."""
+"""The API of the Queues pages, which show waiting and running tasks and the workers that process them."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from raftlog.console.site import SITE, answer
 routes = web.RouteTableDef()
 
 SPARK_POINTS: Final = 40
-"""How many values a small line in a table has."""
+"""The maximum number of points in a sparkline in a table."""
 
 
 class ConsoleQueueRow(msgspec.Struct, frozen=True):
-    """A queue in the list."""
+    """One row of the list of queues."""
 
     topic: str
     group: str
@@ -30,18 +30,18 @@ class ConsoleQueueRow(msgspec.Struct, frozen=True):
     delayed: int
     failed: int
     dead: int | None
-    """Dead letters, which the groups of a topic share; None: not known."""
+    """The number of dead letters, which all groups of a topic share, or None if it is unknown."""
     oldest_s: float | None
     workers: int
     idle_s: float
-    """Seconds since there was a worker; 0: there are some."""
+    """Seconds since the queue last had a worker, or 0 if it has one now."""
     history: list[tuple[float, float]]
-    """(time, tasks that are not finished) over the last hour."""
+    """The number of unfinished tasks over the last hour, as (time, count) points."""
 
 
 @routes.get("/api/queues")
 async def queues(request: web.Request) -> web.Response:
-    """One page of the queues."""
+    """Return one page of the list of queues."""
     site = request.app[SITE]
     seen = await site.look()
     found = page_of(
@@ -79,15 +79,18 @@ def _row(found: QueueDescription, sampler: Sampler, history: int = SPARK_POINTS)
 
 @routes.get("/api/queue")
 async def queue(request: web.Request) -> web.Response:
-    """One queue, with its workers and one page of its partitions. Its names are parameters, because that of
-    the group may be any text."""
+    """Return the details of one queue, with its workers and one page of its partitions.
+
+    The topic and group are query parameters, not parts of the path, because a group's name can contain any
+    character.
+    """
     topic, group = request.query.get("topic", ""), request.query.get("group", WORKERS)
     site = request.app[SITE]
     seen = await site.look()
     known = (each for each in seen.queues if (each.topic, each.group) == (topic, group))
     found = next(known, None) or await site.log.describe_queue(
         topic, group
-    )  # it may be newer than the sample
+    )  # The queue may have been created after the last sample.
     partitions = page_of(request, found.partitions, lambda each: str(each.partition), _PARTITION_SORTS)
     workers = sorted(found.workers.items(), key=lambda each: (-each[1], each[0]))
     return answer(

@@ -1,4 +1,4 @@
-"""New records of a topic as they come."""
+"""Follows a topic and streams new records as they arrive, for the Live view of the Records page."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ from raftlog.errors import LogTruncated, OffsetOutOfRange
 from raftlog.record.search import Filter
 
 ROWS_MAX: Final = 50
-"""Of records that come faster than this with each report, only the last ones are shown."""
+"""The maximum number of rows in one update. If more records have arrived, only the last ones are shown."""
 EVERY_S: Final = 0.2
-"""How often new records are reported at most."""
+"""The minimum time between two updates with new records."""
 BEAT_S: Final = 1.0
-"""How often nothing is reported while there is nothing new, so that the caller notices that its reader has
-gone."""
+"""The interval between empty updates while the topic is idle. Sending them lets the server notice that the
+browser has disconnected.
+"""
 _WAIT_MS: Final = 5_000
 _PREFETCH_BYTES: Final = 8 << 20
 
@@ -35,18 +36,20 @@ _PREFETCH_BYTES: Final = 8 << 20
 async def follow(
     cluster: ClusterClient, views: Sequence[PartitionView], wanted: Filter, hidden: bool, searcher: Executor
 ) -> AsyncGenerator[tuple[list[Row], int]]:
-    """Yield new records for ever: (rows, how many offsets have passed since the last ones). The first answer
-    has none; records that are written after it are not missed.
+    """Yield new records indefinitely, as (rows, number of offsets scanned since the previous update).
+
+    The first update is empty and signals that following has started. Every record written after it is
+    scanned.
 
     Args:
-        cluster: the client on whose event loop this runs.
-        views: the partitions. If there are more later, their records are shown from the beginning.
-        wanted: which records.
-        hidden: also those of open transactions, and the markers at their ends.
-        searcher: looks through what was fetched, so that the event loop is not blocked.
+        cluster: The cluster client. The generator must run on this client's event loop.
+        views: The partitions to follow. Partitions appended to this list later are read from their beginning.
+        wanted: The filter that records must match.
+        hidden: Whether to include transaction markers and the records of open transactions.
+        searcher: The executor that decodes and filters fetched data, so that the event loop is not blocked.
 
     Raises:
-        RaftlogError: the topic was deleted, or what was fetched is damaged.
+        RaftlogError: The topic was deleted, or the fetched data is corrupt.
     """
     loop = asyncio.get_running_loop()
     arrived = asyncio.Event()
@@ -103,7 +106,7 @@ async def follow(
                     rows = [*rows, *found.rows][-ROWS_MAX:]
                     passed += found.next - first
                     positions[each] = found.next
-                if buffer.error is not None:  # it comes after what was fetched
+                if buffer.error is not None:  # handled last, because the error follows the buffered data
                     positions[each] = _go_on(positions[each], buffer.error)
                     each.jump(positions[each])
                 fetcher.changed[each] = None
@@ -115,8 +118,11 @@ async def follow(
 
 
 def _go_on(position: int, error: Exception) -> int:
-    """Where the records are that were not shown yet, if the one at the position is gone."""
-    if isinstance(error, LogTruncated):  # others are written there now
+    """Return the offset to resume from after the record at ``position`` was truncated or deleted.
+
+    Re-raise ``error`` if it has any other cause.
+    """
+    if isinstance(error, LogTruncated):  # new records will reuse the truncated offsets
         return int(error.offset)
     if isinstance(error, OffsetOutOfRange):
         return int(min(max(position, error.start), error.end))

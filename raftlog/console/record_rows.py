@@ -1,6 +1,7 @@
-"""What the page Records shows of record batches: the records that are wanted, cut to what a list needs.
+"""Turns fetched record batches into rows for the Records page, filtering records and truncating large ones.
 
-Everything here works on bytes that were fetched, without waiting, so it can run in a thread.
+The functions in this module work on bytes that have already been fetched and do no I/O, so they can run in a
+worker thread.
 """
 
 from __future__ import annotations
@@ -19,88 +20,93 @@ from raftlog.record.search import Filter
 from raftlog.record.types import Record
 
 PREVIEW_BYTES: Final = 4096
-"""A list has so much of each key, value and header."""
+"""In the list of records, each key, value and header value is truncated to this many bytes."""
 WHOLE_BYTES: Final = 1 << 20
-"""A single record is shown up to this size. More of it can be downloaded."""
+"""In the detail view of a record, keys and values are truncated to this size. The rest can be downloaded."""
 PREVIEW_HEADERS: Final = 50
-"""A list has so many headers of a record."""
+"""The maximum number of headers per record in the list of records."""
 _EXACT_MAX: Final = 2**53
-"""JavaScript rounds larger numbers."""
+"""The limit up to which JavaScript represents integers exactly."""
 MARKERS: Final = frozenset({"commit", "abort"})
-"""The kinds of rows that are no records. Their times are those of brokers, and may be far from those of the
-records around them."""
+"""The row kinds that are transaction markers rather than records.
+
+A marker's timestamp comes from a broker, so it may be far from the timestamps of the surrounding records.
+"""
 _CONTROL: Final = bytes({*range(32), 127} - set(b"\t\n\r\x1b"))
-"""Bytes that text rarely has. Escape is none of them, for it begins what colours text in a terminal."""
+"""Control characters that are rare in text. ESC is not included, because it starts terminal colour codes."""
 _CONTROL_SHARE_MAX: Final = 0.1
-"""With a larger share of them it is no text, even if it is valid UTF-8."""
+"""Data with a larger fraction of control characters is shown as binary, even if it is valid UTF-8."""
 
 
 class Data(msgspec.Struct, omit_defaults=True):
-    """A key, a value or the value of a header."""
+    """A key, value or header value, prepared for display and possibly truncated."""
 
     size: int
-    """Of the whole, in bytes."""
+    """The size of the data before truncation, in bytes."""
     text: str | None = None
-    """Its beginning, if that is text."""
+    """The data, possibly truncated, if it is text."""
     bytes: bytes | None = None
-    """Its beginning, if that is no text."""
+    """The data, possibly truncated, if it is binary."""
     is_cut: bool = False
-    """Whether there is more."""
+    """Whether the data was truncated."""
 
 
 class BatchInfo(msgspec.Struct, omit_defaults=True):
-    """The batch that a record was written in."""
+    """Describes the batch in which a record was written."""
 
     offset: int
     records: int
     size: int
-    """Of the whole batch in the log, in bytes."""
+    """The size of the whole batch as stored in the log, in bytes."""
     plain_size: int
-    """Of the whole batch without compression."""
+    """The size of the whole batch after decompression, in bytes."""
     compression: str
     producer_id: str = "-1"
-    """A text, because JavaScript cannot hold all of these numbers."""
+    """The producer id as a string, because JavaScript cannot represent all 64-bit integers."""
     producer_epoch: int = -1
     sequence: int = -1
     is_transactional: bool = False
 
 
 class Row(msgspec.Struct, omit_defaults=True):
-    """One line of the list."""
+    """One row in the list of records."""
 
     partition: int
     offset: int
     timestamp_ms: int
     exact_ms: str = ""
-    """The same as text, if it is too large for a number in JavaScript."""
+    """The timestamp as a string if it is too large for a JavaScript number, and otherwise empty."""
     key: Data | None = None
     value: Data | None = None
     headers: list[tuple[str, Data | None]] = []
     more_headers: int = 0
-    """How many are left out."""
+    """The number of headers that were omitted from ``headers``."""
     kind: str = ""
-    """Empty: an ordinary record. "aborted" or "open": a record of such a transaction. "commit" or "abort":
-    the marker that ends a transaction. "unreadable": a batch that cannot be decoded."""
+    """The kind of row, which is empty for an ordinary record.
+
+    "aborted" and "open" are records of an aborted or open transaction. "commit" and "abort" are transaction
+    markers. "unreadable" is a batch that cannot be decoded.
+    """
     note: str = ""
-    """Why a batch is unreadable."""
+    """The decoding error, if the row stands for an unreadable batch."""
     batch: BatchInfo | None = None
 
 
 class Found(msgspec.Struct):
-    """What a range of frames has."""
+    """The result of searching the data of one fetch."""
 
     rows: list[Row]
-    """In the order of their offsets."""
+    """The matching rows, in offset order."""
     next: int
-    """The offset after the last record that was looked at."""
+    """The offset after the last record that was scanned."""
     first_ms: int | None = None
-    """The time of the first record; None: there is none."""
+    """The first timestamp of the first scanned batch, or None if no data batch was scanned."""
     last_ms: int | None = None
-    """The time of the last one."""
+    """The highest timestamp of the last scanned batch, or None if no data batch was scanned."""
 
 
 class _Entry(NamedTuple):
-    """A record that is wanted, a marker or an unreadable batch."""
+    """A matching record, a transaction marker or an unreadable batch, before it is converted to a row."""
 
     offset: int
     header: BatchHeader
@@ -123,23 +129,24 @@ def find_rows(
     stable: int | None = None,
     size_max: int = PREVIEW_BYTES,
 ) -> Found:
-    """Find the wanted records in a range of frames.
+    """Find the records that match a filter in fetched frames (encoded log entries).
 
     Args:
-        frames: as the leader has sent them.
-        aborted: the aborted transactions in them.
-        partition: its number.
-        first: the offset from which on records are wanted.
-        end: the offset up to which they are wanted, without it.
-        wanted: which of them.
-        rows_max: return at most so many.
-        newest: if there are more, return the last ones, and not the first ones.
-        stable: also show markers, and the records of aborted and open transactions. Transactions from this
-            offset on are open. None: show what consumers get.
-        size_max: cut keys, values and headers there.
+        frames: The frames as the leader sent them.
+        aborted: The aborted transactions that overlap the frames.
+        partition: The partition's index.
+        first: The first offset to include.
+        end: The offset at which to stop (exclusive).
+        wanted: The filter that records must match.
+        rows_max: The maximum number of rows to return.
+        newest: Whether to return the last matches instead of the first if there are more than ``rows_max``.
+        stable: The last stable offset, from which transactions count as open. If it is given, the result also
+            includes markers and the records of aborted and open transactions. If it is None, markers and
+            aborted records are skipped, as they are for consumers.
+        size_max: The size in bytes to which keys, values and header values are truncated.
 
     Raises:
-        CorruptFrame: a frame is damaged.
+        CorruptFrame: A frame is corrupt.
     """
     found = Found([], first)
     entries: list[_Entry] = []
@@ -174,7 +181,7 @@ def find_rows(
 def _entries(
     batch: memoryview, header: BatchHeader, aborted: Aborted, wanted: Filter, stable: int | None
 ) -> list[_Entry]:
-    """The entries of one batch that are wanted."""
+    """Return the entries of one batch that should be shown."""
     offset = header.base_offset
     try:
         if header.is_control:
@@ -226,10 +233,10 @@ def _row(entry: _Entry, partition: int, size_max: int) -> Row:
 
 
 def record_at(frames: memoryview, offset: int) -> Record | None:
-    """Return the record at an offset, whatever became of its transaction; None: there is none.
+    """Return the record at ``offset``, even if its transaction is open or aborted, or None if there is none.
 
     Raises:
-        CorruptFrame, CorruptBatch: it is damaged.
+        CorruptFrame, CorruptBatch: The frame or batch that holds the record is corrupt.
     """
     for frame, at in iter_frames(frames):
         batch = frames[at + FRAME_HEADER_BYTES : at + frame.length]
@@ -241,7 +248,7 @@ def record_at(frames: memoryview, offset: int) -> Record | None:
 
 
 def data_of(given: bytes | None, size_max: int = PREVIEW_BYTES) -> Data | None:
-    """Tell text from bytes, and cut both at ``size_max``."""
+    """Truncate data to ``size_max`` bytes, and classify it as text or binary."""
     if given is None:
         return None
     head = given[:size_max]
@@ -255,10 +262,10 @@ def data_of(given: bytes | None, size_max: int = PREVIEW_BYTES) -> Data | None:
 
 
 def _decoded(head: bytes, is_cut: bool) -> str | None:
-    """The text; None: it is no UTF-8."""
+    """Decode ``head`` as UTF-8, or return None if it is not valid UTF-8."""
     try:
         return head.decode()
     except UnicodeDecodeError as error:
         if is_cut and error.end == len(head) and error.reason == "unexpected end of data":
-            return head[: error.start].decode()  # the last character was cut
+            return head[: error.start].decode()  # truncation split the last character
         return None

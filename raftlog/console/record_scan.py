@@ -1,13 +1,12 @@
-"""Reads the records of a topic in the order of their times, from its beginning or its end, and keeps those
-that are wanted.
+"""Scans a topic forwards or backwards in timestamp order, and returns the records that match a filter.
 
-Each partition is a *lane* with a position. The lane whose position is the earliest (or, when the newest
-records come first, the latest) is read next, so that the records of all partitions appear in one order and
-none has to be read to its end before another one begins. Only the bytes of a few fetches are in memory, and
-the records that will be shown next.
+The scan keeps a cursor, called a *lane*, for each partition. It always reads next from the lane with the
+earliest timestamp (or the latest, when the newest records come first). This merges all partitions into one
+order without having to read any of them to the end first. Memory holds only the data of a few fetches and the
+rows that will be shown next.
 
-To read backwards, a lane fetches the offsets below its position. How many fit into one fetch it knows from
-the one before.
+To read backwards, a lane fetches a range of offsets just below its position. It estimates from the previous
+fetch how many offsets fit into the next one.
 """
 
 from __future__ import annotations
@@ -43,16 +42,19 @@ from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, iter_frames
 from raftlog.record.search import Filter
 
 SEARCH_BYTES: Final = 1 << 20
-"""The size of a fetch while records are searched."""
+"""The size of each fetch when the scan has a filter."""
 BROWSE_BYTES: Final = 4 << 20
-"""Without a filter nothing is searched: the first fetches of all partitions together have about this size."""
+"""The approximate total size of the first fetches from all partitions when the scan has no filter."""
 BROWSE_BYTES_MIN: Final = 16 << 10
 LANES_AHEAD_MAX: Final = 16
-"""With more partitions than this, no lane fetches while another fetch of it is searched."""
+"""The maximum number of partitions for which a scan prefetches while it searches the previous fetch."""
 _TOGETHER_MAX: Final = 200
-"""With more partitions than that, so many are first fetched with one request."""
+"""The maximum number of partitions whose first fetches are combined into one request.
+
+Fetches are combined only if the scan has more than ``LANES_AHEAD_MAX`` partitions.
+"""
 _FETCHES_MAX: Final = 8
-"""If the offsets below a lane's position need more fetches, fewer offsets are read at once."""
+"""If one backward step takes more fetches than this, the scan retries with a smaller range of offsets."""
 _GROWTH_MAX: Final = 8
 _GAP_GROWTH: Final = 64
 
@@ -61,53 +63,55 @@ _Fetched = tuple[memoryview, Aborted]
 
 @dataclass(eq=False, slots=True)
 class _Lane:
-    """One partition.
+    """The scan's cursor in one partition.
 
     Args:
-        view: the partition.
-        position: the offset of the next record to look at; backwards, the offset after it.
-        limit: where the lane ends: the offset after its last record; backwards, that of the first one.
+        view: The partition.
+        position: The offset of the next record to scan. When scanning backwards, the offset after that
+            record.
+        limit: The offset at which the cursor stops. This is the offset after the last record, or the offset
+            of the first record when scanning backwards.
     """
 
     view: PartitionView
     position: int
     limit: int
     clock: int | None = None
-    """The time at the position; None: nothing was read yet."""
+    """The record timestamp at the current position, or None if nothing has been read yet."""
     rows: deque[Row] = field(default_factory=deque)
-    """What was found and not returned yet, in the order in which it will be."""
+    """The rows that were found but not returned yet, in the order in which they will be returned."""
     step: int = 0
-    """Backwards: how many offsets to read at once."""
+    """The number of offsets to read in one step when scanning backwards."""
     ahead: tuple[int, asyncio.Future[_Fetched]] | None = None
-    """The next fetch, and where it begins."""
+    """The pending prefetch as (start offset, future), or None if there is none."""
 
     @property
     def is_at_end(self) -> bool:
         return self.position == self.limit and not self.rows
 
     def forget_rows(self, newest: bool) -> None:
-        """Go back to the first row that was not returned."""
+        """Discard the buffered rows, and move the position back to the first of them."""
         if self.rows:
             self.position = self.rows[0].offset + newest
             self.clock = self.rows[0].timestamp_ms
             self.rows.clear()
 
     def stop(self) -> None:
-        """Give up the next fetch."""
+        """Cancel the pending prefetch, if there is one."""
         if self.ahead is not None:
             self.ahead[1].cancel()
             self.ahead = None
 
 
 class Scan:
-    """Finds records page by page.
+    """A resumable search through a topic, which returns matching records one page at a time.
 
     Args:
-        cluster: the client on whose event loop this runs.
-        wanted: which records.
-        newest: whether the newest come first.
-        hidden: also show markers, and the records of aborted and open transactions.
-        searcher: looks through what was fetched, so that the event loop is not blocked.
+        cluster: The cluster client. The scan must run on this client's event loop.
+        wanted: The filter that records must match.
+        newest: Whether the newest records come first.
+        hidden: Whether to include transaction markers and the records of aborted and open transactions.
+        searcher: The executor that decodes and filters fetched data, so that the event loop is not blocked.
     """
 
     def __init__(
@@ -116,7 +120,7 @@ class Scan:
         self._cluster = cluster
         self.newest = newest
         self.lock = asyncio.Lock()
-        """Held by whoever reads."""
+        """Callers must hold this lock while they read from the scan."""
         self._wanted = wanted
         self._hidden = hidden
         self._searcher = searcher
@@ -124,33 +128,35 @@ class Scan:
         self._uncommitted = OffsetFinder(cluster, READ_UNCOMMITTED)
         self._lanes: list[_Lane] = []
         self._stable: dict[int, int] = {}
-        """Partition -> its last stable offset, from which on transactions are open."""
+        """Maps each partition to its last stable offset. Transactions at or after that offset count as
+        open.
+        """
         self._bytes = SEARCH_BYTES
-        """The size of a fetch."""
+        """The size of each fetch, in bytes."""
         self.total = 0
-        """How many offsets there are to look at."""
+        """The total number of offsets to scan, over all partitions."""
 
     @property
     def looked_at(self) -> int:
-        """How many offsets were looked at."""
+        """The number of offsets that have been scanned so far."""
         return self.total - sum(abs(lane.limit - lane.position) for lane in self._lanes)
 
     @property
     def is_at_end(self) -> bool:
-        """Whether there is nothing left to look at."""
+        """Whether all partitions have been scanned and all rows have been returned."""
         return all(lane.is_at_end for lane in self._lanes)
 
     async def begin(self, views: Sequence[PartitionView], offset: int | None, time_ms: int | None) -> None:
-        """Find out where to read.
+        """Look up the range of offsets to scan in each partition.
 
         Args:
-            views: the partitions.
-            offset: begin at this one in each of them; None: at the first record, or at the last one if the
-                newest come first.
-            time_ms: begin at this time instead.
+            views: The partitions to scan.
+            offset: The offset to start from in every partition. If it is None, the scan starts at the first
+                record, or at the last record if the newest come first.
+            time_ms: A timestamp to start from. It takes precedence over ``offset``.
 
         Raises:
-            RaftlogError: a partition's leader was not found, or the topic was deleted.
+            RaftlogError: A partition's leader was not found, or the topic was deleted.
         """
         starts, stable = await asyncio.gather(
             self._committed.find_each(views, OFFSET_EARLIEST), self._committed.find_each(views, OFFSET_LATEST)
@@ -170,11 +176,12 @@ class Scan:
         self.total = sum(abs(lane.limit - lane.position) for lane in self._lanes)
 
     async def rows(self, count: int) -> AsyncGenerator[list[Row]]:
-        """Yield the next ``count`` rows in lists as they are found, and an empty list now and then, for the
-        caller to report progress. The next call goes on behind them.
+        """Yield the next ``count`` rows, in lists, as they are found.
+
+        Some lists are empty, which lets the caller report progress. The next call resumes after these rows.
 
         Raises:
-            RaftlogError: a partition could not be read.
+            RaftlogError: A partition could not be read.
         """
         lanes = self._lanes = [lane for lane in self._lanes if not lane.is_at_end]
         ahead = bool(self._wanted) and len(lanes) <= LANES_AHEAD_MAX
@@ -213,7 +220,7 @@ class Scan:
                 lane.forget_rows(self.newest)
 
     def _place(self, lane: _Lane) -> float:
-        """The lane with the lowest one comes next."""
+        """Return the heap key of a partition's cursor. The cursor with the lowest key is read next."""
         time_ms = lane.clock
         if lane.rows:
             time_ms = None if lane.rows[0].kind in MARKERS else lane.rows[0].timestamp_ms
@@ -224,10 +231,11 @@ class Scan:
     # -- reading ---------------------------------------------------------------------------------------------
 
     async def _advance(self, lane: _Lane, rows_max: int, ahead: bool) -> None:
-        """Read on in a partition, until there are rows or its end."""
+        """Read the next range of offsets from one partition, and buffer the matching rows in ``lane``."""
         try:
             await (self._read_back if self.newest else self._read_on)(lane, rows_max, ahead)
-        except OffsetOutOfRange:  # old records were deleted meanwhile, or a power cut has taken the last ones
+        # Old records were deleted during the scan, or the newest ones were lost in a power failure.
+        except OffsetOutOfRange:
             lane.stop()
             start = await self._uncommitted.find(lane.view, OFFSET_EARLIEST)
             end = await self._uncommitted.find(lane.view, OFFSET_LATEST)
@@ -251,12 +259,14 @@ class Scan:
         end = lane.position
         lane.step = lane.step or rows_max
         first = max(end - lane.step, lane.limit) if lane.ahead is None else lane.ahead[0]
-        if first < self._stable[lane.view.index] < end:  # these two parts are fetched in different ways
+        # Stop the range at the last stable offset, because the two sides of it are fetched with different
+        # isolation levels.
+        if first < self._stable[lane.view.index] < end:
             first = self._stable[lane.view.index]
         rows: deque[Row] = deque(maxlen=rows_max)
         at, fetches, size = first, 0, 0
         while at < end:
-            if fetches == _FETCHES_MAX:  # there is more than before: begin nearer to the end
+            if fetches == _FETCHES_MAX:  # the range holds more data than estimated, so halve it
                 first = at = (at + end) // 2
                 fetches = size = 0
                 rows.clear()
@@ -265,10 +275,10 @@ class Scan:
             last = end_of(fetched[0])
             is_first = at == first
             begin = end if last is None else _begin_of(fetched[0])
-            if last is None or begin >= end:  # compaction has removed everything up to the end
+            if last is None or begin >= end:  # compaction has removed the rest of the range
                 lane.step *= _GAP_GROWTH if is_first else 1
                 break
-            if is_first:  # the whole batch was fetched that contains the offset
+            if is_first:  # a fetch returns whole batches, so the data may begin before the requested offset
                 at = first = max(min(first, begin), lane.limit)
             if last[0] >= end:
                 lane.step = _next_step(lane.step, size, last[0] - first)
@@ -280,12 +290,12 @@ class Scan:
                 lane.clock = found.first_ms
             at = max(last[0], at + 1)
         lane.position = first
-        if len(rows) == rows_max:  # older ones may have been left out
+        if len(rows) == rows_max:  # the full deque may have dropped older rows, so resume from its oldest
             lane.position, lane.clock = rows[0].offset, rows[0].timestamp_ms
         lane.rows.extend(reversed(rows))
 
     def _not_begun(self, lanes: list[_Lane]) -> Iterator[tuple[RpcConnection, list[_Lane]]]:
-        """Lanes that were not read yet and have the same leader, some at a time."""
+        """Group the cursors that have not been read yet by leader, and yield them in chunks."""
         led: dict[RpcConnection, list[_Lane]] = {}
         for lane in lanes:
             connection = self._cluster.route(lane.view) if lane.clock is None else None
@@ -296,15 +306,18 @@ class Scan:
                 yield connection, all_led[first : first + _TOGETHER_MAX]
 
     async def _fetch_together(self, connection: RpcConnection, lanes: list[_Lane], rows_max: int) -> None:
-        """Fetch the first batch of many lanes with one request. A lane that it does not bring anything for
-        makes its own request later, which also tells why."""
+        """Prefetch the first batch of many partitions with one request.
+
+        Errors are ignored here. A partition that gets no data sends its own request later, which reports the
+        error.
+        """
         places = [
             max(lane.position - rows_max, lane.limit) if self.newest else lane.position for lane in lanes
         ]
         asked = [
             (lane, at)
             for lane, at in zip(lanes, places, strict=True)
-            if at < self._stable[lane.view.index]  # others are fetched in another way
+            if at < self._stable[lane.view.index]  # offsets beyond that need read_uncommitted
         ]
         wanted = [FetchPartition(lane.view.topic_id, lane.view.index, at, -1, 1) for lane, at in asked]
         try:
@@ -354,12 +367,15 @@ class Scan:
 
 
 def _begin_of(frames: memoryview) -> int:
-    """The offset where the first batch begins. There has to be one."""
+    """Return the base offset of the first batch in ``frames``, which must contain at least one batch."""
     begins = (at for frame, at in iter_frames(frames, check=False) if frame.kind == BATCH)
     return BatchHeader.parse(frames, next(begins) + FRAME_HEADER_BYTES).base_offset
 
 
 def _next_step(before: int, size: int, offsets: int) -> int:
-    """How many offsets to read at once, after ``offsets`` had ``size`` bytes. Fewer than would fit, for what
-    is fetched beyond the last one is of no use."""
+    """Return how many offsets to read in the next backward step, given that ``offsets`` took ``size`` bytes.
+
+    The estimate is deliberately lower than what fits into one fetch, because data fetched beyond the end of
+    the range is wasted.
+    """
     return max(min(offsets * SEARCH_BYTES * 3 // (size * 4), before * _GROWTH_MAX), 1)

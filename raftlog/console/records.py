@@ -1,8 +1,8 @@
-"""The page Records: browses and searches a topic.
+"""The API of the Records page, which browses and searches a topic.
 
-Answers are streams of JSON lines, so that the page shows what is found while the search goes on, and the
-search ends when the page is closed. A search stays here for a while with its position, under the name that
-its first line gives it, and ``next=`` goes on with it.
+Responses are streams of JSON lines. This lets the page show results while the search is running, and stops
+the search when the page is closed. The server remembers recent searches and their positions. The first line
+of a response contains the search's id, and a request with ``next=<id>`` resumes that search.
 """
 
 from __future__ import annotations
@@ -35,25 +35,33 @@ if TYPE_CHECKING:
 ROWS: Final = 50
 ROWS_MAX: Final = 1000
 SCANS_MAX: Final = 50
-"""So many searches are kept, the last ones."""
+"""The number of recently used searches that the server keeps so that they can be resumed."""
 REPORT_S: Final = 0.2
-"""How often a search without results says how far it is."""
+"""The interval between progress reports while a search finds nothing."""
 TIMEOUT_S: Final = 30.0
 _SEARCHER: Final = ThreadPoolExecutor(1, "raftlog-console-search")
-"""One thread for all searches: several would only take turns, and the event loop would wait longer for its
-own."""
+"""The single thread that runs all searches.
+
+More threads would only compete for the GIL, and would make the event loop wait longer for it.
+"""
 
 routes = web.RouteTableDef()
 
 
 @routes.get("/api/records")
 async def records(request: web.Request) -> web.StreamResponse:
-    """Stream records. Parameters:
+    """Stream the records of a topic. The query parameters are:
 
-    topic; partitions: numbers with commas between them, default all. from: "start", "end", an offset, or @MS
-    since 1970. order: "oldest" or "newest" first; by default the newest from the end, and the oldest from
-    anywhere else. key, search: see ``raftlog.record.search``. hidden=1: also markers and the records of
-    aborted and open transactions. count: rows. follow=1: new records for ever. next: go on with this search.
+    - topic: The topic's name.
+    - partitions: Partition numbers separated by commas. The default is all partitions.
+    - from: "start", "end", an offset, or "@" followed by milliseconds since the epoch.
+    - order: "oldest" or "newest" first. The default is "newest" when starting from the end, and "oldest"
+      otherwise.
+    - key, search: Filters, as described in ``raftlog.record.search``.
+    - hidden=1: Include transaction markers and the records of aborted and open transactions.
+    - count: The number of rows to return.
+    - follow=1: Stream new records indefinitely.
+    - next: The id of an earlier search to resume.
     """
     site, query = request.app[SITE], request.query
     count = min(number(request, "count", ROWS), ROWS_MAX)
@@ -81,7 +89,7 @@ async def records(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/api/record")
 async def one_record(request: web.Request) -> web.Response:
-    """One record, and more of it than the list has."""
+    """Return one record for the detail view, with a higher truncation limit than in the list."""
     record = await _record(request)
     return answer(
         {
@@ -94,7 +102,7 @@ async def one_record(request: web.Request) -> web.Response:
 
 @routes.get("/api/record/{part:key|value}")
 async def part_of_record(request: web.Request) -> web.Response:
-    """The bytes of a record's key or value, whatever their size."""
+    """Return the complete raw bytes of a record's key or value."""
     record = await _record(request)
     content = record.key if request.match_info["part"] == "key" else record.value
     return web.Response(body=content or b"", content_type="application/octet-stream")
@@ -116,7 +124,7 @@ async def _record(request: web.Request) -> Record:
 
 
 async def _stream(request: web.Request, lines: AsyncGenerator[dict[str, Any]]) -> web.StreamResponse:
-    """Answer with the lines as they come, until the last one or until the page is closed."""
+    """Stream ``lines`` as newline-delimited JSON, until they end or the browser disconnects."""
     response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
     await response.prepare(request)
     streams, mine = request.app[SITE].streams, asyncio.current_task()
@@ -129,7 +137,7 @@ async def _stream(request: web.Request, lines: AsyncGenerator[dict[str, Any]]) -
             except RaftlogError as error:
                 await response.write(_line({"error": error.message}))
         await response.write_eof()
-    except ConnectionResetError:  # nobody reads it any more
+    except ConnectionResetError:  # the browser has disconnected
         pass
     finally:
         streams.discard(mine)
@@ -141,9 +149,10 @@ def _line(content: dict[str, Any]) -> bytes:
 
 
 async def _searching(scan: Scan, name: str, count: int) -> AsyncGenerator[dict[str, Any]]:
-    """The next rows of a search, and how far it is."""
+    """Yield the next rows of a search, together with progress reports."""
     loop = asyncio.get_running_loop()
-    async with scan.lock:  # the page may go on before the server knows that it has stopped reading
+    # The page may resume the search before the server has noticed that the previous request was aborted.
+    async with scan.lock:
         yield {"next": name, "total": scan.total, "looked_at": scan.looked_at}
         reported, found = loop.time(), []
         async with aclosing(scan.rows(count)) as pieces:
@@ -156,7 +165,7 @@ async def _searching(scan: Scan, name: str, count: int) -> AsyncGenerator[dict[s
 
 
 async def _following(found: AsyncGenerator[tuple[list[Row], int]]) -> AsyncGenerator[dict[str, Any]]:
-    """New rows, and how many records have passed."""
+    """Yield newly written rows, together with the total number of offsets scanned so far."""
     looked_at = 0
     async with aclosing(found):
         async for rows, passed in found:
@@ -168,7 +177,10 @@ async def _following(found: AsyncGenerator[tuple[list[Row], int]]) -> AsyncGener
 
 
 async def _partitions(site: Site, query: Mapping[str, str]) -> Sequence[PartitionView]:
-    """Those that the query names, or the topic's own list of all, which grows with it."""
+    """Return the partitions that the query selects.
+
+    If the query selects none, return the topic's live partition list, which grows when partitions are added.
+    """
     numbers = [
         parse_number(each, "partitions") for each in query.get("partitions", "").split(",") if each.strip()
     ]
@@ -187,7 +199,7 @@ def _filter(query: Mapping[str, str]) -> Filter:
 
 
 def _begin(given: str) -> tuple[int | None, int | None]:
-    """(offset, time in ms) where to begin; both None: at an end of the topic."""
+    """Parse the ``from`` parameter into (offset, timestamp in ms). Both are None for "start" and "end"."""
     if given in ("start", "end"):
         return None, None
     try:

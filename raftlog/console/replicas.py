@@ -1,4 +1,4 @@
-"""The replicas of a sample, by broker: how each is, how far behind, and why."""
+"""Lists the replicas in a cluster sample, and groups the lagging ones by broker and cause."""
 
 from __future__ import annotations
 
@@ -15,35 +15,35 @@ NAMED_MAX: Final = 3
 
 
 class ReplicaRow(msgspec.Struct, frozen=True):
-    """A replica, and of what."""
+    """A replica, together with the topic and partition that it belongs to."""
 
     topic: str
-    """Empty: of the cluster's metadata."""
+    """The topic's name, or an empty string for a replica of the cluster metadata."""
     partition: int
     is_internal: bool
     replica: ReplicaDescription
 
 
 class Cause(msgspec.Struct):
-    """The replicas of a broker that are behind for the same reason."""
+    """A summary of the replicas on one broker that are behind for the same reason."""
 
     broker: int
     state: str
     reason: str
     partitions: int = 0
     internal: int = 0
-    """Partitions of the internal topics, which are counted apart."""
+    """The number of affected partitions of internal topics. These are not included in ``partitions``."""
     named: list[ReplicaRow] = []
-    """The first ones of ``partitions``."""
+    """The first few of the affected replicas of user topics, which the page lists by name."""
     has_metadata: bool = False
     lag: int | None = None
-    """Of the replica that is the most offsets behind; None: nobody knows."""
+    """The largest lag of these replicas, in offsets, or None if it is unknown."""
     lag_entries: int | None = None
-    """The same in entries of the Raft log."""
+    """The largest lag of these replicas, in Raft log entries, or None if it is unknown."""
 
 
 def replica_rows(seen: Sample) -> Iterator[ReplicaRow]:
-    """All replicas: of topics, of the internal ones, and of the metadata."""
+    """Yield all replicas of user topics, internal topics and the cluster metadata."""
     for topics, is_internal in ((seen.topics.values(), False), (seen.cluster.internal, True)):
         for topic in topics:
             for partition in topic.partitions:
@@ -54,7 +54,7 @@ def replica_rows(seen: Sample) -> Iterator[ReplicaRow]:
 
 
 def causes(seen: Sample) -> list[Cause]:
-    """Why replicas are behind, first what concerns the most."""
+    """Group lagging replicas by broker and reason. Causes that affect the most partitions come first."""
     found: dict[tuple[int, str, str], Cause] = {}
     for row in replica_rows(seen):
         replica = row.replica

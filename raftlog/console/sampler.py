@@ -1,4 +1,4 @@
-"""Looks at the cluster again and again, once for all pages that are open."""
+"""Polls the state of the cluster periodically, and shares each sample between all open pages."""
 
 from __future__ import annotations
 
@@ -28,16 +28,18 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftlog.console")
 
 INTERVAL_S: Final = 2.0
-"""How often it looks while a page is open."""
+"""The polling interval while a page is open."""
 FIRST_INTERVAL_S: Final = 0.5
-"""How soon it looks for the second time: there are no rates before."""
+"""The delay before the second poll. It is short because rates cannot be shown until there are two samples."""
 IDLE_INTERVAL_S: Final = 30.0
-"""How often it looks while none is, for the lag over the last hour."""
+"""The polling interval while no page is open. Polling continues in order to record the lag history."""
 IDLE_AFTER_S: Final = 15.0
-"""No page is open if none has asked for so long."""
+"""The sampler assumes that no page is open after this many seconds without a request."""
 PARTITIONS_PER_S: Final = 500
-"""With more partitions it looks less often, because each one is work for the brokers: at most so many a
-second."""
+"""The maximum number of partitions to poll per second.
+
+Each partition costs the brokers some work, so large clusters are polled less often.
+"""
 TIMEOUT_S: Final = 5.0
 HOUR_S: Final = 3600.0
 RECENT_S: Final = 900.0
@@ -45,16 +47,16 @@ RECENT_S: Final = 900.0
 
 @dataclass(frozen=True, eq=False)
 class Sample:
-    """The cluster at one moment.
+    """The state of the cluster at one moment.
 
     Args:
-        at: seconds since the epoch.
-        clock: the event loop's time.
-        cluster, topics, groups, queues: as the brokers describe them, but for the queues that only note
-            which dead letters were revived.
-        health: what ``raftlog status`` says.
-        brokers: broker id -> its rates since the sample before.
-        records: (topic, partition) -> records per second since the sample before.
+        at: The time of the sample, in seconds since the epoch.
+        clock: The time of the sample on the event loop's clock.
+        cluster, topics, groups, queues: The descriptions that the brokers returned. ``queues`` omits the
+            internal queues that only track which dead letters were revived.
+        health: The cluster's health, as ``raftlog status`` reports it.
+        brokers: Maps each broker id to the broker's rates since the previous sample.
+        records: Maps (topic, partition) to the records written per second since the previous sample.
     """
 
     at: float
@@ -69,7 +71,7 @@ class Sample:
 
     @cached_property
     def topic_rates(self) -> dict[str, float]:
-        """Topic -> records per second."""
+        """The records written per second, by topic."""
         rates: dict[str, float] = {}
         for (topic, _), rate in self.records.items():
             rates[topic] = rates.get(topic, 0.0) + rate
@@ -77,12 +79,12 @@ class Sample:
 
     @cached_property
     def readers(self) -> dict[str, list[Reader]]:
-        """Topic -> the groups that read it, first those that are furthest behind."""
+        """The groups that read each topic, sorted by lag in descending order."""
         return readers_by_topic(self.groups.values())
 
     @cached_property
     def queues_by_topic(self) -> dict[str, list[QueueDescription]]:
-        """Topic -> the queues that read it, first those with the most tasks."""
+        """The queues that read each topic, sorted by their number of unfinished tasks in descending order."""
         found: dict[str, list[QueueDescription]] = {}
         for each in sorted(self.queues, key=lambda queue: -queue.size):
             found.setdefault(each.topic, []).append(each)
@@ -90,32 +92,32 @@ class Sample:
 
 
 class Sampler:
-    """Takes samples, and remembers how rates and lag have developed.
+    """Samples the state of the cluster, and keeps a history of rates and lag.
 
     Args:
-        log: the cluster.
+        log: The cluster to sample.
     """
 
     def __init__(self, log: aio.Log) -> None:
         self._log = log
         self.latest: Sample | None = None
-        """The last sample; None: there is none yet."""
+        """The most recent sample, or None until the first poll succeeds."""
         self.trouble = ""
-        """Why no broker answers now; empty if one does."""
+        """The error message of the last poll, or an empty string if it succeeded."""
         self.traffic: dict[str, Series] = {
             name: Series(RECENT_S) for name in ("records_in", "bytes_in", "bytes_out")
         }
-        """Rates of the whole cluster."""
+        """The history of the whole cluster's record and byte rates."""
         self.records: dict[str, Series] = {}
-        """Topic -> its records per second."""
+        """The history of records written per second, by topic."""
         self.lag: dict[str, Series] = {}
-        """Group -> how many records it is behind."""
+        """The history of each group's total lag, by group name."""
         self.partition_lag: dict[tuple[str, str, int], Series] = {}
-        """(group, topic, partition) -> how many records the group is behind there."""
+        """The history of each group's lag per partition, by (group, topic, partition)."""
         self.tasks: dict[tuple[str, str], Series] = {}
-        """(topic, group) of a queue -> its tasks that are not finished."""
+        """The history of each queue's number of unfinished tasks, by (topic, group)."""
         self.unsaved = Series(RECENT_S)
-        """Of how many seconds the archive lacks the records."""
+        """The history of how many seconds the archive lags behind the acknowledged writes."""
         self._nothing_left: dict[Span, bool] = {}
         self._asked_at = 0.0
         self._wanted = asyncio.Event()
@@ -137,7 +139,7 @@ class Sampler:
                     continue
 
     async def look(self) -> None:
-        """Take a sample now, or note in ``trouble`` why that cannot be."""
+        """Take a sample now. If that fails, store the error message in ``trouble``."""
         async with self._looking:
             try:
                 await self._look()
@@ -152,7 +154,7 @@ class Sampler:
 
     @property
     def pause_s(self) -> float:
-        """Seconds from one look to the next while a page is open."""
+        """The number of seconds to wait between polls while a page is open."""
         if self.latest is None:
             return INTERVAL_S
         partitions = sum(len(topic.partitions) for topic in self.latest.topics.values())
@@ -160,8 +162,10 @@ class Sampler:
         return max(partitions / PARTITIONS_PER_S, INTERVAL_S if has_rates else FIRST_INTERVAL_S)
 
     async def sample(self) -> Sample | None:
-        """Return the last sample, and keep looking often for a while. Waits for the first one; None: no
-        broker has answered yet."""
+        """Return the latest sample, and keep polling at the fast interval for a while.
+
+        Waits for the first poll to finish. Returns None if no poll has succeeded yet.
+        """
         self._asked_at = asyncio.get_running_loop().time()
         self._wanted.set()
         if self.latest is None:
@@ -177,7 +181,8 @@ class Sampler:
         before = self.latest
         brokers: dict[int, Rates] = {}
         records: dict[tuple[str, int], float] = {}
-        if before is not None and clock - before.clock < FIRST_INTERVAL_S / 2:  # too short for new rates
+        # The previous sample is too recent to compute meaningful rates, so reuse its rates.
+        if before is not None and clock - before.clock < FIRST_INTERVAL_S / 2:
             brokers, records = before.brokers, before.records
         elif before is not None:
             seconds = clock - before.clock
@@ -199,9 +204,12 @@ class Sampler:
     async def _groups(
         self, admin: GroupAdmin, cluster: ClusterDescription, topics: list[TopicDescription]
     ) -> list[GroupDescription]:
-        """Describe all groups. Those of the last sample if a coordinator does not answer."""
+        """Describe all groups. Fall back to the groups of the previous sample if a coordinator does not
+        respond.
+        """
         coordinators = next((each.partitions for each in cluster.internal if each.name == GROUPS_TOPIC), None)
-        if coordinators is None:  # there was never a group, and to ask for one would create the topic
+        # No group has ever existed, and listing groups would create their internal topic.
+        if coordinators is None:
             return []
         if all(each.leader is not None for each in coordinators):
             with contextlib.suppress(RaftlogError, TimeoutError):
@@ -213,7 +221,7 @@ class Sampler:
         if seen.brokers:
             for name, series in self.traffic.items():
                 series.add(seen.at, sum(getattr(each, name) for each in seen.brokers.values()))
-        elif seen.records:  # users who may not describe the cluster do not see the brokers' counters
+        elif seen.records:  # users who may not describe the cluster cannot see the brokers' counters
             self.traffic["records_in"].add(seen.at, sum(seen.topic_rates.values()))
         for topic, rate in seen.topic_rates.items():
             _series(self.records, topic, RECENT_S).add(seen.at, rate)
@@ -239,6 +247,6 @@ def _series(known: dict[Any, Series], key: Any, span_s: float) -> Series:
 
 
 def _forget(known: dict[Any, Series], before: float) -> None:
-    """Drop what was deleted long ago."""
+    """Drop the series that have had no new value since ``before``, such as those of deleted topics."""
     for key in [key for key, series in known.items() if series.last_at < before]:
         del known[key]

@@ -1,4 +1,4 @@
-"""Values over time, in little memory."""
+"""A compact in-memory time series."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ POINTS_MAX: Final = 240
 
 
 class Series:
-    """The values of the last ``span_s`` seconds. When there are more than ``POINTS_MAX``, every second one is
-    dropped. While a value stays the same, only its first and last time are kept."""
+    """A time series that keeps the values of the last ``span_s`` seconds.
+
+    When the series exceeds ``POINTS_MAX`` points, every second point is dropped. For a run of equal values,
+    only the first and the last point are kept.
+    """
 
     __slots__ = ("_times", "_values", "span_s")
 
@@ -21,7 +24,7 @@ class Series:
         self._values = array("d")
 
     def add(self, at: float, value: float) -> None:
-        """Append a value. Times never go back."""
+        """Append a value. ``at`` must not be earlier than the time of the previous value."""
         times, values = self._times, self._values
         if len(values) > 1 and values[-1] == values[-2] == value:
             times[-1] = at
@@ -29,7 +32,8 @@ class Series:
             times.append(at)
             values.append(value)
         if len(times) > POINTS_MAX:
-            # the newest value stays, so that the next one is compared with it
+            # Drop every second point, counting from the end. The newest point must be kept, because the next
+            # value is compared with it.
             self._times, self._values = times[::-2][::-1], values[::-2][::-1]
         old = 0
         while old + 1 < len(self._times) and self._times[old + 1] < at - self.span_s:
@@ -46,8 +50,12 @@ class Series:
         return self._times[-1]
 
     def points(self, most: int = POINTS_MAX) -> list[tuple[float, float]]:
-        """(time, value), the oldest first. Of more than ``most`` the first and the last in each of some equal
-        spans of time, which stay the same while values are added."""
+        """Return at most ``most`` points as (time, value), oldest first.
+
+        If the series has more points, it is divided into time buckets of equal length, and only the first and
+        last point of each bucket are returned. The bucket boundaries are stable, so that a chart does not
+        jitter as values are added.
+        """
         times = [round(at, 1) for at in self._times]
         if len(times) <= most:
             return list(zip(times, self._values, strict=True))

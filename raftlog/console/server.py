@@ -1,4 +1,4 @@
-"""The web server of the console, on an event loop and a thread of its own."""
+"""The console's web server, which runs its own event loop in a background thread."""
 
 from __future__ import annotations
 
@@ -55,26 +55,26 @@ PAGES: Final = (
     archive,
     acting,
 )
-"""The modules that answer the pages' questions. Each has its ``routes``."""
+"""The modules that serve the API of the pages. Each module defines ``routes``."""
 STATIC: Final = Path(__file__).parent / "static"
 LOOPBACK: Final = "127.0.0.1"
 CLOSE_TIMEOUT_S: Final = 5.0
 _WAY_IN_S: Final = 60.0
-"""How long the browser may take to begin."""
+"""How long the temporary redirect file is kept, which is the time that the browser has to start."""
 _ANSWERS_TIMEOUT_S: Final = 0.2
-"""How long answers that are being sent may take when the console is closed."""
+"""How long ``close()`` waits for responses that are still being sent."""
 
 
 class Console:
-    """A console that runs. Made by ``raftlog.console(log)``.
+    """A running web console. Create one with ``raftlog.console(log)``.
 
     Args:
-        log: the cluster.
-        port: of the loopback interface; 0: any free one.
-        write: whether the page may change things.
+        log: The cluster to show.
+        port: The port to listen on, on the loopback interface. Pass 0 to use any free port.
+        write: Whether the console may change the cluster.
 
     Raises:
-        ConfigError: the port is taken.
+        ConfigError: The port is in use.
     """
 
     def __init__(self, log: Log | aio.Log, port: int = 0, write: bool = False) -> None:
@@ -83,9 +83,9 @@ class Console:
         self._token = secrets.token_urlsafe(24)
         self._socket = _listen(port)
         self.port: int = self._socket.getsockname()[1]
-        """Where it listens."""
+        """The port on which the console listens."""
         self._way_in: Path | None = None
-        """A file that leads the browser to the page."""
+        """The temporary HTML file that redirects the browser to the console's URL."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closing: asyncio.Event | None = None
         self._started = threading.Event()
@@ -97,20 +97,24 @@ class Console:
 
     @property
     def url(self) -> str:
-        """What to open in a browser on this machine. It contains the token, so it is as secret as what is in
-        the cluster."""
+        """The URL to open in a browser on this machine.
+
+        Keep the URL secret: it contains the token that gives access to the cluster's data.
+        """
         return self.page("/")
 
     def page(self, path: str) -> str:
-        """The URL of one page, such as "/topics"."""
+        """Return the URL of the page at ``path``, such as "/topics". The URL includes the token."""
         return f"http://{LOOPBACK}:{self.port}{path}#token={self._token}"
 
     def open_browser(self) -> bool:
-        """Open the page in this machine's browser. Returns whether there is one that can show it."""
+        """Open the console in this machine's browser. Return False if no graphical browser could be
+        started.
+        """
         has_display = sys.platform in ("darwin", "win32") or bool(
             os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY") or os.environ.get("BROWSER")
         )
-        if not has_display:  # it may be a browser in the terminal
+        if not has_display:  # ``webbrowser`` might otherwise start a text browser in the terminal
             return False
         self._way_in = _write_way_in(self.url)
         forgetting = threading.Timer(_WAY_IN_S, self._remove_way_in)
@@ -127,11 +131,11 @@ class Console:
         self._ended.wait()
 
     def close(self) -> None:
-        """Stop serving. Closing twice does nothing."""
+        """Stop the server. Calling this method again has no effect."""
         atexit.unregister(self.close)
         self._remove_way_in()
         if self._loop is not None and self._closing is not None:
-            with contextlib.suppress(RuntimeError):  # its loop has ended
+            with contextlib.suppress(RuntimeError):  # the server's event loop is already closed
                 self._loop.call_soon_threadsafe(self._closing.set)
         self._thread.join(CLOSE_TIMEOUT_S)
 
@@ -144,7 +148,8 @@ class Console:
         self.close()
 
     def __repr__(self) -> str:
-        return f"<raftlog console of cluster {self._log.name!r} at port {self.port}>"  # without the token
+        # Leave out the token, because notebooks display and save this string.
+        return f"<raftlog console of cluster {self._log.name!r} at port {self.port}>"
 
     # -- its thread ------------------------------------------------------------------------------------------
 
@@ -173,7 +178,7 @@ class Console:
 
 
 def make_app(log: aio.Log, token: str, may_write: bool) -> web.Application:
-    """Make the web application. It closes ``log`` at its end."""
+    """Create the web application. The application closes ``log`` when it shuts down."""
     app = web.Application(middlewares=[guard(token)])
     app.on_response_prepare.append(add_headers)
     app[SITE] = Site(log, Sampler(log), may_write)
@@ -187,7 +192,7 @@ def make_app(log: aio.Log, token: str, may_write: bool) -> web.Application:
 
 
 async def _show(_: web.Request) -> web.FileResponse:
-    """Every page is the same file. Its script finds out which one it is."""
+    """Serve ``index.html`` for every page. Its script chooses what to show from the URL."""
     return web.FileResponse(STATIC / "index.html")
 
 
@@ -207,9 +212,12 @@ async def _keep_sampling(app: web.Application) -> AsyncIterator[None]:
 
 
 def _write_way_in(url: str) -> Path:
-    """Write a page that leads to the URL, and that nobody else can read. Everybody on this machine sees the
-    arguments of the browser's process, so the token must not be among them. Browsers in a sandbox may read
-    only what is in the home directory and not hidden."""
+    """Write an HTML file that redirects to ``url`` and that only the current user can read.
+
+    The URL cannot be passed to the browser directly, because it contains the token and every user of the
+    machine can see a process's arguments. The file is placed in the home directory if possible, and is not
+    hidden, because sandboxed browsers cannot read other files.
+    """
     page = (
         f'<!doctype html><meta charset="utf-8"><meta http-equiv="refresh" content="0;url={html.escape(url)}">'
     )
@@ -225,7 +233,8 @@ def _write_way_in(url: str) -> Path:
 def _listen(port: int) -> socket.socket:
     listening = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # after a restart the port may linger
+        # The port may still be in TIME_WAIT after a restart.
+        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listening.bind((LOOPBACK, port))
         listening.listen()
     except (OSError, OverflowError) as error:

@@ -1,4 +1,4 @@
-"""The settings of topics and brokers as pages show them: with their defaults and what they do."""
+"""Prepares topic and broker settings for display, with their defaults and descriptions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ _UNKNOWN: Final = "A setting of a newer release."
 
 
 class SettingRow(msgspec.Struct, frozen=True):
-    """A setting. Its values are written as they can be typed: "7d"; None: it has none."""
+    """One row of a table of settings.
+
+    ``value`` and ``default`` are formatted as a user would type them, such as "7d", and are None if not set.
+    """
 
     name: str
     value: str | None
@@ -26,11 +29,11 @@ class SettingRow(msgspec.Struct, frozen=True):
     differs: bool
     about: str
     choices: list[str] = []
-    """All values that it can have, if they are few."""
+    """The allowed values of a boolean or enumerated setting. The list is empty for other settings."""
 
 
 def setting_rows(model: type[Settings], given: Mapping[str, Any]) -> list[SettingRow]:
-    """All settings of a model: first those that differ from their defaults."""
+    """Return a row for each setting of ``model``. Settings that differ from their defaults come first."""
     about, rows = setting_docs(model), []
     for name, field in model.model_fields.items():
         value = given.get(name, field.default)
@@ -58,7 +61,10 @@ def _choices(annotation: Any) -> list[str]:
 
 @cache
 def setting_docs(model: type[Settings]) -> dict[str, str]:
-    """What the source says about each setting. Python drops the texts behind fields."""
+    """Return the docstring of each setting.
+
+    The docstrings are parsed from the source code, because Python does not keep the docstrings of fields.
+    """
     body = ast.parse(inspect.getsource(model)).body[0]
     assert isinstance(body, ast.ClassDef)
     docs = {}

@@ -1,4 +1,4 @@
-"""What the console's pages have in common."""
+"""The state and the helper functions that all of the console's request handlers share."""
 
 from __future__ import annotations
 
@@ -22,15 +22,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """What a page's requests need.
+    """The state that the console's request handlers share.
 
     Args:
-        log: the cluster, on the event loop of the server.
-        sampler: what was last seen of the cluster, and how it came to that.
-        may_write: whether the page may change things.
-        answers: what pages have just asked the brokers for.
-        scans: searches for records that pages may go on with, by their names.
-        streams: tasks whose answers may take for ever. They are cancelled when the console is closed.
+        log: The cluster client, which runs on the server's event loop.
+        sampler: Holds the latest sample of the cluster and the history of rates and lag.
+        may_write: Whether the console may change the cluster.
+        answers: A short-lived cache of broker responses.
+        scans: The record searches that can be resumed, by id.
+        streams: The tasks that are streaming responses, which may never end. They are cancelled when the
+            console is closed.
     """
 
     log: aio.Log
@@ -42,19 +43,21 @@ class Site:
 
     @property
     def shell(self) -> Shell:
-        """Writes commands for this cluster."""
+        """A builder of shell commands that address this cluster."""
         return Shell(self.log.bootstrap)
 
     async def changed(self) -> None:
-        """Look at the cluster anew, so that the next answers show what was just changed."""
+        """Clear the cache and take a new sample, so that the next responses show a change that was just
+        made.
+        """
         self.answers.forget()
         await self.sampler.look()
 
     async def look(self) -> Sample:
-        """Return what was last seen of the cluster.
+        """Return the latest sample of the cluster.
 
         Raises:
-            ConnectionLost: no broker has answered yet.
+            ConnectionLost: No broker has responded yet.
         """
         seen = await self.sampler.sample()
         if seen is None:
@@ -66,19 +69,19 @@ Wish = TypeVar("Wish", bound=msgspec.Struct)
 
 SITE: Final = web.AppKey("site", Site)
 PLANS: Final = "/api/plan/"
-"""Below this path, a POST changes nothing."""
+"""The URL prefix of action previews. POST requests under it change nothing, so they need no ``--write``."""
 
 
 def answer(value: Any, status: int = 200) -> web.Response:
-    """Answer with JSON. Structs and dataclasses become objects, and bytes become base64."""
+    """Return a JSON response. Structs and dataclasses are encoded as objects, and bytes as base64."""
     return web.Response(body=msgspec.json.encode(value), status=status, content_type="application/json")
 
 
 async def told(request: web.Request, kind: type[Wish]) -> Wish:
-    """Return what the page has sent.
+    """Decode the JSON body of the request as the struct type ``kind``.
 
     Raises:
-        ConfigError: it is something else.
+        ConfigError: The body is too large, or is not valid JSON for that type.
     """
     try:
         return msgspec.json.decode(await request.read(), type=kind)

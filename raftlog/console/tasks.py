@@ -1,4 +1,6 @@
-"""The pages Tasks and Dead letters: those of one queue, one by one."""
+"""The API of the Tasks and Dead letters pages, which list the individual tasks and dead letters of a
+queue.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +23,16 @@ if TYPE_CHECKING:
 routes = web.RouteTableDef()
 
 LINE_BYTES: Final = 400
-"""A list has so much of each key and value."""
+"""In the lists of tasks and dead letters, each key and value is truncated to this many bytes."""
 TIMEOUT_S: Final = 30.0
 T = TypeVar("T")
 
 
 @routes.get("/api/tasks")
 async def tasks(request: web.Request) -> web.Response:
-    """The tasks that have not ended, or those of one ``state``, from ``after`` a task on."""
+    """Return one page of unfinished tasks, optionally filtered by ``state`` and starting ``after`` a
+    task id.
+    """
     query = request.query
     found = request.app[SITE].log.tasks(
         query.get("topic", ""),
@@ -42,7 +46,7 @@ async def tasks(request: web.Request) -> web.Response:
 
 @routes.get("/api/task")
 async def task(request: web.Request) -> web.Response:
-    """The task of an ``id``, also one that has ended."""
+    """Return the details of the task with the given ``id``, even if it has finished."""
     query = request.query
     found = request.app[SITE].log.describe_task(
         query.get("topic", ""), query.get("id", ""), query.get("group", WORKERS), source=query.get("source")
@@ -52,7 +56,7 @@ async def task(request: web.Request) -> web.Response:
 
 @routes.get("/api/dead-letters")
 async def dead_letters(request: web.Request) -> web.Response:
-    """The dead letters of a queue, from ``after`` a letter on."""
+    """Return one page of a queue's dead letters, optionally starting ``after`` a dead letter's id."""
     query = request.query
     found = request.app[SITE].log.dead_letters(
         query.get("topic", ""), source=query.get("source"), limit=ROWS + 1, after=query.get("after")
@@ -62,7 +66,7 @@ async def dead_letters(request: web.Request) -> web.Response:
 
 @routes.get("/api/dead-letter")
 async def dead_letter(request: web.Request) -> web.Response:
-    """The dead letter of an ``id``."""
+    """Return the details of the dead letter with the given ``id``."""
     query = request.query
     found = request.app[SITE].log.describe_dead_letter(
         query.get("topic", ""), query.get("id", ""), source=query.get("source")
@@ -71,7 +75,11 @@ async def dead_letter(request: web.Request) -> web.Response:
 
 
 async def _in_time(looking: Awaitable[T]) -> T:
-    """To find few tasks among millions takes long, and would go on when the page is closed."""
+    """Await a lookup, and raise RequestTimeout if it takes longer than ``TIMEOUT_S``.
+
+    Finding a few tasks among millions is slow, and the lookup would otherwise continue after the page is
+    closed.
+    """
     try:
         async with asyncio.timeout(TIMEOUT_S):
             return await looking

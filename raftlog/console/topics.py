@@ -1,4 +1,4 @@
-"""The pages Topics and One topic."""
+"""The API of the pages that list topics and show one topic."""
 
 from __future__ import annotations
 
@@ -21,43 +21,43 @@ from raftlog.units import say_setting
 routes = web.RouteTableDef()
 
 GROUPS_SHOWN: Final = 3
-"""How many groups are named beside a topic: those that are furthest behind."""
+"""The maximum number of groups listed next to a topic. The groups with the highest lag are chosen."""
 
 
 class ReaderRow(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A group that reads a topic, as consumers or as the workers of a queue."""
+    """A consumer group or a queue's worker group that reads a topic."""
 
     group: str
     lag: int
-    """How many records it is behind, or how many of its tasks are not finished."""
+    """The lag of a consumer group in records, or the number of unfinished tasks of a queue."""
     doubt: str
     is_queue: bool = False
     dead: int | None = None
-    """The dead letters of a queue."""
+    """The number of dead letters of a queue. The value is None for a consumer group, or if it is unknown."""
 
 
 class TopicRow(msgspec.Struct, frozen=True):
-    """A topic in the list."""
+    """One row of the list of topics."""
 
     name: str
     partitions: int
     replicas: int
-    """Of each partition; the smallest number if they differ."""
+    """The number of replicas per partition. If the partitions differ, this is the smallest number."""
     records: int
     size_bytes: int
     rate: float | None
-    """Records per second; None: not known yet."""
+    """The records written per second, or None until there are two samples."""
     cleanup: str
     leaderless: int
-    """How many partitions cannot be written."""
+    """The number of partitions that have no leader and therefore cannot accept writes."""
     behind: int
-    """How many partitions have a replica that is not up to date."""
+    """The number of partitions that have a leader and at least one lagging replica."""
     kept: list[str]
-    """Its limits of retention, as they can be typed."""
+    """The topic's retention limits, formatted as a user would type them, such as "7d"."""
     lag: int | None
-    """That of the group which is furthest behind; None: no group reads the topic."""
+    """The highest lag of any group that reads the topic, or None if no group reads it."""
     groups: list[ReaderRow]
-    """Those that are furthest behind."""
+    """The groups with the highest lag, up to ``GROUPS_SHOWN`` of them."""
     more_groups: int
 
 
@@ -68,18 +68,18 @@ _SORTS: Final = {
 
 @routes.get("/api/topics")
 async def topics(request: web.Request) -> web.Response:
-    """One page of the topics."""
+    """Return one page of the list of topics."""
     seen = await request.app[SITE].look()
     return answer(page_of(request, _rows(seen), lambda row: row.name, _SORTS))
 
 
-@lru_cache(maxsize=1)  # many requests ask about the same sample
+@lru_cache(maxsize=1)  # many requests are served from the same sample
 def _rows(seen: Sample) -> list[TopicRow]:
     return [_row(topic, seen) for topic in seen.topics.values()]
 
 
 def _readers(topic: str, seen: Sample) -> list[ReaderRow]:
-    """First those that are furthest behind."""
+    """Return the groups and queues that read ``topic``, sorted by lag in descending order."""
     found = [ReaderRow(each.group, each.lag, each.doubt) for each in seen.readers.get(topic, [])]
     queues = seen.queues_by_topic.get(topic, [])
     found += [ReaderRow(each.group, each.size, "", True, each.dead) for each in queues]
@@ -109,7 +109,7 @@ def _row(topic: TopicDescription, seen: Sample) -> TopicRow:
 
 @routes.get("/api/topic-settings")
 async def defaults(_: web.Request) -> web.Response:
-    """The settings of a new topic."""
+    """Return the default settings for a new topic."""
     return answer(setting_rows(TopicConfig, {}))
 
 
@@ -117,7 +117,7 @@ async def defaults(_: web.Request) -> web.Response:
 
 
 class PartitionRow(msgspec.Struct, frozen=True):
-    """A partition of one topic."""
+    """One row of a topic's list of partitions."""
 
     index: int
     leader: int | None
@@ -133,13 +133,13 @@ class PartitionRow(msgspec.Struct, frozen=True):
 
 @routes.get("/api/topics/{topic}")
 async def topic(request: web.Request) -> web.Response:
-    """One topic, with one page of its partitions."""
+    """Return the details of one topic, with one page of its partitions."""
     site = request.app[SITE]
     seen = await site.look()
     name = request.match_info["topic"]
     found = seen.topics.get(name)
     if found is None:
-        found = await site.log.describe_topic(name)  # it may be newer than the sample
+        found = await site.log.describe_topic(name)  # the topic may be newer than the last sample
 
     def rate(partition: PartitionDescription) -> float | None:
         return seen.records.get((name, partition.index))

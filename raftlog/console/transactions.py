@@ -1,4 +1,4 @@
-"""The page Transactions: what is open, and since when."""
+"""The API of the Transactions page, which shows the open transactions and their ages."""
 
 from __future__ import annotations
 
@@ -18,18 +18,22 @@ OPEN: Final = frozenset({"ongoing", "prepare_commit", "prepare_abort"})
 
 
 def _kept_s(site: Site) -> float:
-    """Pages ask every two seconds. A large cluster is asked less often, as by the sampler."""
+    """Return how many seconds to cache a response.
+
+    The time is slightly less than the sampler's interval. Pages poll every two seconds, but a large cluster
+    is queried less often.
+    """
     return site.sampler.pause_s * 0.75
 
 
 class TransactionRow(msgspec.Struct, frozen=True):
-    """A transactional id."""
+    """One row of the list of transactional ids."""
 
     id: str
     state: str
     is_open: bool
     start: float | None
-    """When its transaction began, in seconds since the epoch; None: none is open."""
+    """The start of the open transaction in seconds since the epoch, or None if no transaction is open."""
     timeout_s: float
     partitions: list[str]
     groups: list[str]
@@ -37,7 +41,7 @@ class TransactionRow(msgspec.Struct, frozen=True):
 
 @routes.get("/api/transactions")
 async def transactions(request: web.Request) -> web.Response:
-    """One page of the transactional ids: those with an open transaction, or with ``all`` every one."""
+    """Return one page of the transactional ids that have an open transaction, or of all ids if ``all=1``."""
     site, shows_all = request.app[SITE], flag(request, "all")
     found = await site.answers.get("transactions", _kept_s(site), site.log.transactions)
     rows = [_row(each) for each in found if each.state in OPEN or shows_all]
@@ -61,21 +65,25 @@ def _row(found: TransactionDescription) -> TransactionRow:
 
 
 class OpenRow(msgspec.Struct, frozen=True):
-    """A transaction beyond whose first record readers of committed records cannot read in a partition."""
+    """An open transaction in one partition. Consumers with read_committed cannot read past its first
+    record.
+    """
 
     partition: int
     first_offset: int
     start: float
     id: str | None
-    """None: no coordinator knows the transaction, so it hangs."""
+    """The transactional id, or None if no coordinator knows the transaction, which means that it is
+    hanging.
+    """
     producer_id: str
-    """A text, because JavaScript cannot hold all of these numbers."""
+    """The producer id as a string, because JavaScript cannot represent all 64-bit integers."""
     epoch: int
 
 
 @routes.get("/api/transactions/{topic}")
 async def open_in_topic(request: web.Request) -> web.Response:
-    """What holds up the readers of a topic."""
+    """Return the open transactions that block the read_committed consumers of a topic."""
     site, topic = request.app[SITE], request.match_info["topic"]
     found = await site.answers.get(
         f"open in {topic}", _kept_s(site), lambda: site.log.open_transactions(topic)

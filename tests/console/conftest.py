@@ -1,4 +1,4 @@
-"""One cluster and one console for the tests of a module."""
+"""Fixtures that share one cluster and its consoles between the tests of a module."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from tests.console.console_kit import Browser
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    """One broker."""
+    """Start a cluster with one broker."""
     with LocalCluster() as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def browser(cluster: LocalCluster) -> Iterator[Browser]:
-    """Asks a console that only reads."""
+    """Provide an HTTP client for a read-only console."""
     with raftlog.console(cluster.log) as console:
         yield Browser(console)
 
 
 @pytest.fixture(scope="module")
 def writer(cluster: LocalCluster) -> Iterator[Browser]:
-    """Asks a console that may also change things."""
+    """Provide an HTTP client for a console with write access."""
     with raftlog.console(cluster.log, write=True) as console:
         yield Browser(console)

@@ -1,4 +1,4 @@
-"""A console on a cluster without Ray, and requests to it."""
+"""Test helpers: an HTTP client for the console's API, and a function that creates dead letters."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ class Browser:
     def ask(
         self, path: str, method: str = "GET", body: Any = None, **headers: str
     ) -> tuple[int, dict[str, str], Any]:
-        """Return status, headers and content of an answer; JSON is decoded. "Authorization" is added unless
-        it is among the headers; one that is empty is left out."""
+        """Send a request, and return the status, headers and body of the response. A JSON body is decoded.
+
+        The Authorization header is added unless ``headers`` overrides it. Headers with empty values are not
+        sent.
+        """
         names = {name.replace("_", "-"): value for name, value in headers.items()}
         sent = {"Authorization": f"Bearer {self.token}"} | names
         connection = http.client.HTTPConnection("127.0.0.1", self.console.port, timeout=60)
@@ -41,33 +44,33 @@ class Browser:
         return answer.status, found, json.loads(content) if is_json else content
 
     def plan(self, action: str, **wish: Any) -> dict[str, Any]:
-        """Return the plan of an action, with its ``seal``."""
+        """Return the plan of an action, including its hash (``seal``)."""
         status, _, content = self.ask(f"/api/plan/{action}", "POST", wish)
         assert status == 200, content
         return {**content["plan"], "seal": content["seal"]}
 
     def do(self, action: str, wish: dict[str, Any], seal: str, typed: str = "") -> tuple[int, Any]:
-        """Run an action, and return the status and content of the answer."""
+        """Run an action, and return the status and body of the response."""
         path = f"/api/do/{action}?{urlencode({'seal': seal, 'typed': typed})}"
         status, _, content = self.ask(path, "POST", wish)
         return status, content
 
     def act(self, action: str, **wish: Any) -> str:
-        """Agree to the plan of an action, and return what was done."""
+        """Plan, confirm and run an action, and return the message that says what was done."""
         plan = self.plan(action, **wish)
         status, content = self.do(action, wish, plan["seal"], plan["asks"])
         assert status == 200, content
         return str(content["said"])
 
     def get(self, path: str) -> Any:
-        """Return the JSON of "/api/<path>"."""
+        """Send a GET request to "/api/<path>", and return the decoded JSON."""
         status, _, content = self.ask(f"/api/{path}")
         assert status == 200, content
         return content
 
 
 def bury(log: Log, topic: str, values: list[bytes], reason: str = "no such codec") -> list[str]:
-    """Put tasks into a queue, and let them fail for good. Returns their ids."""
+    """Enqueue tasks and fail them so that they become dead letters. Return the task ids."""
     ids = []
     with log.queue(topic, retries=0) as queue:
         for value in values:

@@ -1,4 +1,4 @@
-"""Each action does what its command does in a shell, and nothing but what was shown."""
+"""Tests that each action has the same effect as its shell command, and does only what its plan showed."""
 
 from __future__ import annotations
 
@@ -27,10 +27,12 @@ from tests.console.console_kit import Browser, bury
 
 ROOT_PASSWORD, NEW_PASSWORD = "of the root", "it's $new"
 ODD = '-it\'s $(id) `id` \\ "so" | & ä'
-"""A name that a shell, or the parser of options, would take for something else."""
+"""A name full of characters that are special to a shell or an option parser."""
 
 Case = Callable[[LocalCluster], tuple[str, dict[str, Any], Callable[[], Any]]]
-"""Prepares a cluster, and returns an action, its fields, and what looks at its effect."""
+"""A test case. It prepares a cluster and returns an action's name, its fields, and a function that observes
+the action's effect.
+"""
 CASES: dict[str, Case] = {}
 
 
@@ -203,7 +205,7 @@ def abort_transaction(cluster):
 
 @contextmanager
 def served(write: bool) -> Iterator[tuple[LocalCluster, Browser]]:
-    """A cluster, and the console of a user from outside."""
+    """Start a cluster, and a console that is logged in to it as an external super user."""
     with (
         LocalCluster(users={"root": ROOT_PASSWORD}, super_users=["root"]) as cluster,
         raftlog.connect(servers=cluster.servers, user="root", password=ROOT_PASSWORD) as log,
@@ -214,13 +216,17 @@ def served(write: bool) -> Iterator[tuple[LocalCluster, Browser]]:
 
 @pytest.fixture(scope="module")
 def twins() -> Iterator[tuple[tuple[LocalCluster, Browser], tuple[LocalCluster, Browser]]]:
-    """One is changed by its console, and the other by the commands that a console which only reads shows."""
+    """Start two identical clusters, each with a console.
+
+    The first is changed through its console. The second is changed by running the commands that its read-only
+    console shows.
+    """
     with served(write=True) as one, served(write=False) as other:
         yield one, other
 
 
 def run_in_bash(command: str) -> None:
-    """Answer its questions with yes."""
+    """Run a command in bash, and answer "y" to its confirmation prompt."""
     environment = os.environ | {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         "LC_ALL": "C.UTF-8",
@@ -368,7 +374,7 @@ def test_a_dialog_that_cancels_a_task_removes_no_dead_letter(cluster, writer: Br
 
 
 def test_a_new_quota_names_the_limits_that_stay(cluster, browser: Browser) -> None:
-    """Its empty fields say "no limit"."""
+    """The dialog's empty fields read "no limit", so the plan must say which existing limits are kept."""
     cluster.log.set_quota({"consumer_byte_rate": "1MB", "producer_byte_rate": "1MB"}, client_id="etl")
     says = browser.plan("set-quota", client_id="etl", limits={"producer_byte_rate": "2MB"})["says"]
     assert says.endswith("There is such a quota already, which keeps its consumer_byte_rate.")

@@ -1,4 +1,4 @@
-"""A console whose brokers do not answer."""
+"""Tests the console while brokers do not respond."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ def test_it_says_that_no_broker_answers_and_recovers_by_itself() -> None:
             assert browser.get("status")["trouble"] == ""
             cluster.kill_broker(0)
             until("no broker answers", lambda: browser.get("status")["trouble"])
-            assert [topic["name"] for topic in browser.get("topics")["rows"]] == ["orders"]  # as last seen
+            # The console still serves its last sample.
+            assert [topic["name"] for topic in browser.get("topics")["rows"]] == ["orders"]
             cluster.restart_broker(0)
             until("a broker answers", lambda: not browser.get("status")["trouble"])
 
@@ -42,7 +43,7 @@ def test_it_says_why_replicas_are_behind_and_its_counts_agree() -> None:
     with LocalCluster(brokers=3) as cluster, raftlog.console(cluster.log) as console:
         browser = Browser(console)
         cluster.log.create_topic("orders", partitions=4)
-        cluster.log.commit_offsets("billing", {("orders", 0): 0})  # which makes 8 internal partitions
+        cluster.log.commit_offsets("billing", {("orders", 0): 0})  # this creates 8 internal partitions
         cluster.kill_broker(2)
         until(
             "others lead",

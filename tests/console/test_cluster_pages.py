@@ -1,4 +1,4 @@
-"""The pages Access, Archive and One broker."""
+"""Tests the API of the Access page, the Archive page and the page for a single broker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages Groups and One group."""
+"""Tests the API of the pages that list groups and show one group."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from raftlog.testing import LocalCluster
 from tests.console.console_kit import Browser
 
 NAME = "a/b ✓ ?&#"
-"""Groups may have any name."""
+"""A group name with characters that are special in URLs. Groups can have any name."""
 
 
 @pytest.fixture
 def log(cluster: LocalCluster) -> Iterator[Log]:
-    """Ten records in one partition, and a group that has read six of them."""
+    """Create a partition with ten records, and a group that has read six of them."""
     log = cluster.log
     log.create_topic("orders", exist_ok=True)
     with log.producer() as producer:

@@ -1,4 +1,4 @@
-"""The page Overview."""
+"""Tests the API of the Overview page."""
 
 from __future__ import annotations
 

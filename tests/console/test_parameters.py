@@ -1,4 +1,4 @@
-"""A parameter that is malformed is refused and named, whatever the route."""
+"""Tests that every route rejects a malformed parameter with an error that identifies it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TABLE: Final = {"sort": ("x", "-", "--name"), "page": ("0", *NUMBERS), "rows": (
 TOPIC: Final = ("", ".", "a b", *TEXT[:3])
 PLACE: Final = {"topic": TOPIC, "partitions": ("", "0,1", ",", *NUMBERS), "offset": NUMBERS}
 ODD: Final = (None, [], {}, 1.5, True)
-"""JSON that is neither a text nor a whole number."""
+"""JSON values that are neither strings nor integers."""
 
 GETS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "/api/status": {},
@@ -119,7 +119,10 @@ RIGHT: Final = {
     "/api/dead-letters": {"topic": "t"},
     "/api/group/reset": {"name": "g", "topic": "t", "to": "offset", "partition": "0", "offset": "0"},
 }
-"""What the other parameters are. The body of a request has these."""
+"""Valid query parameters for each route, used for the parameters that are not under test.
+
+``BODIES`` has the valid request bodies.
+"""
 BODIES: Final[dict[str, dict[str, Any]]] = {
     "/api/group/reset": {"group": "g", "topic": "t", "offsets": {"0": 0}},
     "/api/plan/create-topic": {"topic": "new"},
@@ -138,7 +141,7 @@ BODIES: Final[dict[str, dict[str, Any]]] = {
 
 @pytest.fixture(scope="module")
 def asked(cluster: LocalCluster) -> Iterator[Browser]:
-    """Asks a console that may write, of a cluster with the topic "t" and the group "g"."""
+    """Provide a client for a console with write access, on a cluster with the topic "t" and the group "g"."""
     cluster.log.create_topic("t", partitions=2)
     with cluster.log.producer() as producer:
         producer.send("t", b"x", partition=0).result()
@@ -158,7 +161,7 @@ def test_every_route_is_listed_here(cluster: LocalCluster) -> None:
     api = {(method, path) for method, path in found if path.startswith("/api/") and method != "HEAD"}
     posts = {re.sub("(?<=/plan/).*", "{action}", path) for path in POSTS} | {
         "/api/do/{action}"
-    }  # it plans first
+    }  # /api/do is covered by the tests of /api/plan, because it plans the action before running it.
     assert api == {("GET", path) for path in GETS} | {("POST", path) for path in posts}
 
 

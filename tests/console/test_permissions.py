@@ -1,4 +1,4 @@
-"""A console of a user who may not see everything."""
+"""Tests a console whose user has limited permissions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages Queues and One queue."""
+"""Tests the API of the pages that list queues and show one queue."""
 
 from __future__ import annotations
 

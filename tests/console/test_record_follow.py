@@ -1,4 +1,4 @@
-"""New records as they come, when the log loses some: in virtual time."""
+"""Tests following a topic live while partitions are added or records are lost. Runs in virtual time."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.client.fake_partition import FakePartition
 
 
 def truncated(partition: FakePartition) -> list[RaftlogError]:
-    """After a power cut the last three records are gone, and others take their offsets."""
+    """Simulate a power failure that loses the last three records, so that new records reuse their offsets."""
     for _ in range(3):
         partition.lose_last()
     return [LogTruncated("the log agrees up to 9", offset=9)]
 
 
 def deleted(partition: FakePartition) -> list[RaftlogError]:
-    """The oldest records are deleted, also some that were not read yet."""
+    """Delete the oldest records, including some that have not been read yet."""
     fill(partition, 12, 15, per_batch=1)
     partition.state.log_start = 14
     return []
@@ -34,7 +34,10 @@ def deleted(partition: FakePartition) -> list[RaftlogError]:
 
 @pytest.fixture
 def simulated(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[SimWorld, Executor]]:
-    """A cluster in virtual time, which has no threads, and what is passed as their executor."""
+    """Provide a simulated cluster and a placeholder executor.
+
+    The simulation has no threads, so work submitted to the executor runs inline.
+    """
     with closing(SimWorld()) as world, ThreadPoolExecutor(1) as unused:
 
         def at_once(_: Any, call: Callable[[], Any]) -> asyncio.Future[Any]:

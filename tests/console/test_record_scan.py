@@ -1,4 +1,4 @@
-"""Pages of records, forwards and backwards: together they have each record once."""
+"""Tests that the pages of a scan, forwards or backwards, contain each record exactly once."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PARTITIONS = 3
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    """A topic with batches of all sizes, some of them aborted, and an open transaction at the end."""
+    """Start a cluster with a topic that has batches of many sizes, some of them in aborted transactions."""
     random = Random(7)
     with LocalCluster() as cluster:
         log = cluster.log
@@ -84,7 +84,7 @@ async def pages(
 def test_all_pages_have_each_record_once_in_the_order_of_time(
     cluster: LocalCluster, count: int, many: bool, newest: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if many:  # as with more partitions than are in this topic
+    if many:  # take the code path for topics with many partitions
         monkeypatch.setattr(record_scan, "LANES_AHEAD_MAX", 0)
         monkeypatch.setattr(record_scan, "_TOGETHER_MAX", 2)
     with cluster.log.consumer("mixed") as consumer:
@@ -120,12 +120,14 @@ def test_aborted_records_and_markers_are_shown_if_wanted(cluster: LocalCluster, 
 
 
 class Compacted:
-    """A partition's log as compaction leaves it, with gaps in and between batches, and sizes that differ a
-    lot. It answers as an OffsetFinder does."""
+    """A fake OffsetFinder that serves a compacted partition.
+
+    The log has offset gaps within and between batches, and the batches vary widely in size.
+    """
 
     def __init__(self, random: Random) -> None:
         self.frames: list[tuple[int, bytes]] = []
-        """(the offset after the batch, its frame)"""
+        """The log's batches, as (offset after the batch, encoded frame)."""
         self.offsets: list[int] = []
         self.fetches = 0
         offset = random.randrange(3)

@@ -1,4 +1,4 @@
-"""The page Records: what its server answers."""
+"""Tests the API of the Records page."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ VALUES = {
 
 @pytest.fixture(scope="module")
 def topic(cluster: LocalCluster) -> str:
-    """One record for each of VALUES."""
+    """Create a topic with one record for each entry of ``VALUES``."""
     cluster.log.create_topic("odd")
     with cluster.log.producer() as producer:
         for key, value in VALUES.items():
@@ -40,7 +40,7 @@ def topic(cluster: LocalCluster) -> str:
 
 
 def lines(browser: Browser, **query: Any) -> list[dict[str, Any]]:
-    """The whole answer to a search."""
+    """Run a search, and return all JSON lines of the response."""
     status, _, content = browser.ask(f"/api/records?{urlencode(query)}")
     assert status == 200, content
     return [json.loads(line) for line in content.splitlines()]
@@ -133,7 +133,7 @@ def test_wrong_parameters_are_refused(browser: Browser, topic: str, query: str, 
 
 @contextmanager
 def following(browser: Browser, **query: Any) -> Iterator[Iterator[dict[str, Any]]]:
-    """The lines of an answer that does not end."""
+    """Follow a topic, and provide an iterator over the JSON lines of the endless response."""
     connection = http.client.HTTPConnection("127.0.0.1", browser.console.port, timeout=PATIENCE_S)
     headers = {"Authorization": f"Bearer {browser.token}"}
     connection.request("GET", f"/api/records?{urlencode({'follow': 1, **query})}", headers=headers)
@@ -148,7 +148,7 @@ def test_new_records_are_shown_as_they_come(cluster: LocalCluster, browser: Brow
     cluster.log.create_topic("live", partitions=3)
     with cluster.log.producer() as producer, following(browser, topic="live", search="new") as answer:
         producer.send("live", b"before").result(PATIENCE_S)
-        next(answer)  # which says that it has begun
+        next(answer)  # the first line signals that following has started
         for number in range(3):
             producer.send("live", b"old %d" % number, partition=number).result(PATIENCE_S)
             producer.send("live", b"new %d" % number, partition=number).result(PATIENCE_S)
@@ -179,7 +179,8 @@ def test_reading_ends_when_the_page_is_closed(
 def test_a_page_that_follows_does_not_keep_the_console_open(
     cluster: LocalCluster, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "_ANSWERS_TIMEOUT_S", 10 * PATIENCE_S)  # for answers that end by themselves
+    # With this long timeout, close() finishes in time only if it cancels the endless response.
+    monkeypatch.setattr(server, "_ANSWERS_TIMEOUT_S", 10 * PATIENCE_S)
     ended = threading.Event()
     with raftlog.console(cluster.log) as console, following(Browser(console), topic=topic) as answer:
         next(answer)

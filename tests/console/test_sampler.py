@@ -1,4 +1,4 @@
-"""What goes on behind all pages."""
+"""Tests the sampler, which polls the cluster for all pages."""
 
 from __future__ import annotations
 

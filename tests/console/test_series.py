@@ -1,4 +1,4 @@
-"""Values over time."""
+"""Tests the console's in-memory time series."""
 
 from __future__ import annotations
 
@@ -39,4 +39,4 @@ def test_old_values_go() -> None:
     series = Series(10)
     for at in range(100):
         series.add(at, at)
-    assert series.points()[0][0] == 88  # the one before the span, from which the line begins
+    assert series.points()[0][0] == 88  # one point before the span is kept, to start the chart's line

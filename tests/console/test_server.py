@@ -1,4 +1,4 @@
-"""Start and end of a console, and who gets answers from it."""
+"""Tests starting and stopping the console, and its access control."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ def test_pages_of_other_origins_get_nothing(browser: Browser, headers: dict[str,
 
 def test_the_consoles_own_pages_may_ask(browser: Browser) -> None:
     port = browser.console.port
-    for host in (f"127.0.0.1:{port}", f"localhost:{port}", "localhost:9"):  # the last one through a tunnel
+    # The last host is how the console appears through a forwarded port.
+    for host in (f"127.0.0.1:{port}", f"localhost:{port}", "localhost:9"):
         assert browser.ask("/api/status", Host=host, Origin=f"http://{host}")[0] == 200
 
 
@@ -60,7 +61,7 @@ def test_a_notebook_that_shows_the_console_does_not_show_its_token(browser: Brow
 def test_no_process_shows_the_token(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Everybody on a machine can read the arguments of the browser."""
+    """Every user of a machine can read the browser's command line, so the token must not be in it."""
     opened: list[str] = []
     monkeypatch.setattr("webbrowser.open", lambda url: opened.append(url) or True)
     monkeypatch.setenv("HOME", str(tmp_path))

@@ -1,4 +1,4 @@
-"""The pages Topics and One topic."""
+"""Tests the API of the pages that list topics and show one topic."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from tests.console.console_kit import Browser
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    """Asks about five topics, of which "b" has records, a retention and a reader that is behind."""
+    """Provide a client for a console with five topics. Topic "b" has records, retention and a lagging
+    group.
+    """
     with LocalCluster() as cluster:
         log = cluster.log
         for name in "acde":
@@ -30,7 +32,7 @@ def browser() -> Iterator[Browser]:
 
 
 def names(answer: dict[str, list[dict[str, str]]]) -> list[str]:
-    """Of the topics in a page."""
+    """Return the names of the topics in one page of results."""
     return [row["name"] for row in answer["rows"]]
 
 
@@ -40,7 +42,8 @@ def test_topics_are_searched_sorted_and_cut_into_pages(browser: Browser) -> None
     assert (names(second), second["page"], second["pages"], second["total"]) == (["c", "d"], 2, 3, 5)
     assert names(browser.get("topics?rows=2&page=99")) == ["e"]
     assert names(browser.get("topics?sort=-records")) == ["b", "a", "c", "d", "e"]
-    assert names(browser.get("topics?sort=lag")) == ["b", "a", "c", "d", "e"]  # without a reader: last
+    # Topics that no group reads are sorted last.
+    assert names(browser.get("topics?sort=lag")) == ["b", "a", "c", "d", "e"]
     assert names(browser.get("topics?search=B")) == ["b"]
 
 

@@ -1,4 +1,4 @@
-"""The page Transactions."""
+"""Tests the API of the Transactions page."""
 
 from __future__ import annotations
 

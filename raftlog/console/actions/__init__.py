@@ -1,5 +1,8 @@
-"""What the console can change. Begin with ``action.py``; ``raftlog/console/acting.py`` serves these.
+"""The actions with which the console changes a cluster.
 
-Each action is a struct of what the user has typed. Its ``plan`` says what would happen, and by which command
-of the shell, and its ``run`` does that. In the browser, ``static/action.js`` makes the dialog for it.
+Start reading at ``action.py``. ``raftlog/console/acting.py`` has the HTTP endpoints for actions.
+
+Each action is a struct that holds the user's input. Its ``plan`` method describes what would happen and gives
+the equivalent shell command, and its ``run`` method makes the change. In the browser, ``static/action.js``
+builds the action's dialog.
 """

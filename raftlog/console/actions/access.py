@@ -1,4 +1,4 @@
-"""Changes users, permissions and quotas."""
+"""Console actions that change users, permissions and quotas."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 class _WithPassword(Action, frozen=True):
     user: str
     password: str = ""
-    """No plan needs it. The command asks for it."""
+    """The new password. Planning does not need it, because the equivalent shell command prompts for it."""
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(user={self.user!r}, …)"
@@ -47,7 +47,7 @@ class _WithPassword(Action, frozen=True):
 
 
 class AddUser(_WithPassword, frozen=True):
-    """``raftlog users add``"""
+    """Adds a user with a password, like ``raftlog users add``."""
 
     async def plan(self, site: Site) -> Plan:
         parse_user(self.user)
@@ -65,7 +65,7 @@ class AddUser(_WithPassword, frozen=True):
 
 
 class SetPassword(_WithPassword, frozen=True):
-    """``raftlog users passwd``"""
+    """Changes a user's password, like ``raftlog users passwd``."""
 
     async def plan(self, site: Site) -> Plan:
         found = await _with_user(site, self.user)
@@ -79,7 +79,7 @@ class SetPassword(_WithPassword, frozen=True):
 
 
 class RemoveUser(Action, frozen=True):
-    """``raftlog users remove``"""
+    """Removes a user, like ``raftlog users remove``."""
 
     user: str
 
@@ -114,17 +114,17 @@ def _is_me(found: SecurityDescription, user: str) -> bool:
 
 
 class AddPermission(Action, frozen=True):
-    """``raftlog acls allow`` and ``deny``"""
+    """Adds ACLs, like ``raftlog acls allow`` and ``raftlog acls deny``."""
 
     permission: Literal["allow", "deny"]
     user: str
     operations: str
-    """With commas between them."""
+    """The operations to allow or deny, separated by commas."""
     resource: str
     name: str = ""
     prefix: bool = False
     host: str = ""
-    """Empty: any."""
+    """The client address that the ACLs apply to. An empty string means any address."""
 
     def _acls(self) -> tuple[Acl, ...]:
         if not self.operations:
@@ -154,10 +154,10 @@ class AddPermission(Action, frozen=True):
 
 
 class RemovePermission(Action, frozen=True):
-    """``raftlog acls remove``"""
+    """Removes one ACL, like ``raftlog acls remove``."""
 
     sentence: str
-    """As ``raftlog acls list`` prints it."""
+    """The ACL to remove, in the form that ``raftlog acls list`` prints."""
 
     def _find(self, found: SecurityDescription) -> Acl:
         for acl in found.acls:
@@ -176,7 +176,7 @@ class RemovePermission(Action, frozen=True):
             describe_operation(acl.operation),
             *([resource[0], acl.name] if is_prefix else resource),
         ]
-        # without --from, it would remove the same for every address
+        # Always pass --from. Without it, the command would remove the matching ACLs of every address.
         command = site.shell.command(
             "raftlog acls remove", words, [("--prefix", is_prefix), ("--from", acl.host)]
         )
@@ -189,12 +189,15 @@ class RemovePermission(Action, frozen=True):
 
 
 def _doubt_user(principal: str, users: Collection[str]) -> list[str]:
-    is_of_password = principal not in (ANYONE, ANONYMOUS) and "=" not in principal  # as in a certificate
+    # Names that contain "=" come from client certificates, so they are not in the list of password users.
+    is_of_password = principal not in (ANYONE, ANONYMOUS) and "=" not in principal
     return _doubt("user", principal.removeprefix("User:"), users) if is_of_password else []
 
 
 def _doubt(kind: str, name: str, known: Collection[str]) -> list[str]:
-    """Say so if there is none of that name: it may be mistyped."""
+    """Return a hint if ``name`` is not in ``known``, since it may be a typo. Otherwise return an empty
+    list.
+    """
     if name in known:
         return []
     close = difflib.get_close_matches(name, known, n=1)
@@ -206,9 +209,17 @@ def _doubt(kind: str, name: str, known: Collection[str]) -> list[str]:
 
 class _OfQuota(Action, frozen=True):
     user: str | None = None
-    """None: whoever it is. Empty: each user who has no limits of its own."""
+    """The user that the quota applies to.
+
+    None means that the quota does not depend on the user. An empty string selects the default quota, which
+    applies separately to each user without a quota of their own.
+    """
     client_id: str | None = None
-    """The same."""
+    """The client id that the quota applies to.
+
+    None means that the quota does not depend on the client id. An empty string selects the default quota,
+    which applies separately to each client id without a quota of its own.
+    """
 
     def _whose(self) -> list[Option]:
         if self.user is None and self.client_id is None:
@@ -224,7 +235,10 @@ class _OfQuota(Action, frozen=True):
 
 
 class SetQuota(_OfQuota, frozen=True):
-    """``raftlog quotas set``, and ``remove`` for the limits that are left empty"""
+    """Sets a quota's limits, like ``raftlog quotas set``.
+
+    A limit with an empty value is removed, as with ``raftlog quotas remove``.
+    """
 
     limits: dict[str, str] = msgspec.field(default_factory=dict)
 
@@ -256,7 +270,7 @@ class SetQuota(_OfQuota, frozen=True):
 
 
 class RemoveQuota(_OfQuota, frozen=True):
-    """``raftlog quotas remove``"""
+    """Removes all limits of a quota, like ``raftlog quotas remove``."""
 
     async def _limits(self, site: Site) -> dict[str, float]:
         present = self._present(await site.log.describe_security())

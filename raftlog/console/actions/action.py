@@ -1,4 +1,4 @@
-"""What all actions have in common."""
+"""The base class of console actions, and the plan that previews an action."""
 
 from __future__ import annotations
 
@@ -12,48 +12,50 @@ if TYPE_CHECKING:
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """What an action would do."""
+    """A preview of what an action would do, which the user sees before confirming it."""
 
     command: str
-    """Does the same in a shell."""
+    """The shell command that has the same effect as the action."""
     says: str = ""
-    """The same in a sentence. It may count what changes all the time."""
+    """A description of the effect. It is not part of the plan's hash, so it may include changing counts."""
     warnings: list[str] = []
-    """What the user may not expect."""
+    """Consequences of the action that the user may not expect."""
     destroys: bool = False
-    """Whether something is gone afterwards."""
+    """Whether the action deletes something."""
     asks: str = ""
-    """A name that the user has to type first, because much is gone afterwards."""
+    """The name that the user must type to confirm a very destructive action, or empty if none is needed."""
     subject: str = ""
-    """Tells what it concerns from a later thing of the same name."""
+    """Identifies the action's target, so that a later object with the same name is not mistaken for it."""
 
     @property
     def seal(self) -> str:
-        """Differs if the user would agree to something else."""
+        """A hash of the parts of the plan that the user agrees to. The action is rejected if the hash
+        changes.
+        """
         agreed = self.command, self.warnings, self.destroys, self.asks, self.subject
         return hashlib.sha256(msgspec.json.encode(agreed)).hexdigest()
 
 
 class Action(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Something that a user wants. Numbers are texts, as they were typed."""
+    """A change to the cluster that the user requests. Numbers are kept as the strings that the user typed."""
 
     async def plan(self, site: Site) -> Plan:
-        """Say what :meth:`run` would do, and change nothing.
+        """Describe what :meth:`run` would do, without changing anything.
 
         Raises:
-            RaftlogError: it cannot be done like this.
+            RaftlogError: The action is invalid, or is not possible in the cluster's current state.
         """
         raise TypeError(f"{type(self).__name__} has no plan")
 
     async def run(self, site: Site) -> str:
-        """Do it, and say in a sentence what was done.
+        """Perform the action, and return a sentence that tells the user what was done.
 
         Raises:
-            RaftlogError: it was refused, or the brokers did not answer.
+            RaftlogError: The brokers rejected the action or did not respond.
         """
         raise TypeError(f"{type(self).__name__} cannot be run")
 
 
 def counted(number: int, what: str) -> str:
-    """Write "1 record" or "2,000 records"."""
+    """Format a count with its noun, such as "1 record" or "2,000 records"."""
     return f"{number:,} {what}{'' if number == 1 else 's'}"

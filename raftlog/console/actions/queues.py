@@ -1,4 +1,4 @@
-"""Retries and removes tasks and dead letters."""
+"""Console actions that retry and remove tasks and dead letters."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ _REPEATED: Final = {
     "done": "this task is done, and will be done a second time",
     "finished": "this task may be done or revived already, and is then done a second time",
 }
-"""Warnings by state. A queue without results says only that a task is finished."""
+"""The warning to show before a task is retried, by the task's state.
+
+A queue that stores no results reports only "finished", without saying whether the task succeeded.
+"""
 
 
 class _OfTask(Action, frozen=True):
@@ -26,7 +29,7 @@ class _OfTask(Action, frozen=True):
     task: str
     group: str = WORKERS
     source: str | None = None
-    """The topic of the dead letters; None: the usual one."""
+    """The dead-letter topic, or None for the default, ``<topic>.dead``."""
 
     async def _find(self, site: Site) -> TaskDetails:
         return await site.log.describe_task(self.topic, self.task, self.group, source=self.source)
@@ -37,7 +40,7 @@ class _OfTask(Action, frozen=True):
 
 
 class RetryTask(_OfTask, frozen=True):
-    """``raftlog tasks retry``"""
+    """Enqueues a finished task again, like ``raftlog tasks retry``."""
 
     async def plan(self, site: Site) -> Plan:
         found = await self._find(site)
@@ -53,7 +56,7 @@ class RetryTask(_OfTask, frozen=True):
 
 
 class RemoveTask(_OfTask, frozen=True):
-    """``raftlog tasks remove``"""
+    """Cancels an unfinished task or removes a failed task's dead letter, like ``raftlog tasks remove``."""
 
     async def plan(self, site: Site) -> Plan:
         found = await self._find(site)
@@ -79,7 +82,7 @@ _GIVEN_UP: Final = "What is removed cannot be revived any more. Its record stays
 class _OfLetters(Action, frozen=True):
     topic: str
     letter: str
-    """Its id, or "all"."""
+    """The id of one dead letter, or "all" for all dead letters of the queue."""
     source: str | None = None
 
     @property
@@ -87,7 +90,7 @@ class _OfLetters(Action, frozen=True):
         return "all" if self.letter == "all" else [self.letter]
 
     async def _command(self, site: Site, fixed: str) -> str:
-        """Raises UnknownTask if there is nothing to do."""
+        """Build the equivalent shell command. Raise UnknownTask if no dead letter matches."""
         if self.chosen != "all":
             await site.log.describe_dead_letter(self.topic, self.letter, source=self.source)
             return site.shell.command(fixed, [self.topic, self.letter], [("--from", self.source)])
@@ -97,7 +100,7 @@ class _OfLetters(Action, frozen=True):
 
 
 class ReviveLetters(_OfLetters, frozen=True):
-    """``raftlog dead-letters retry``"""
+    """Enqueues dead letters again as new tasks, like ``raftlog dead-letters retry``."""
 
     async def plan(self, site: Site) -> Plan:
         who = "Each one" if self.chosen == "all" else "It"
@@ -111,7 +114,7 @@ class ReviveLetters(_OfLetters, frozen=True):
 
 
 class RemoveLetters(_OfLetters, frozen=True):
-    """``raftlog dead-letters remove``"""
+    """Removes dead letters, like ``raftlog dead-letters remove``."""
 
     async def plan(self, site: Site) -> Plan:
         command = await self._command(site, "raftlog dead-letters remove")
@@ -124,7 +127,7 @@ class RemoveLetters(_OfLetters, frozen=True):
 
 
 def _said(outcomes: Sequence[LetterOutcome], done: str) -> str:
-    """Raises UnknownTask unless it was done with all."""
+    """Return a sentence that counts the revived or removed dead letters. Raise UnknownTask if any failed."""
     refused = [each for each in outcomes if each.refusal is not None]
     count = len(outcomes) - len(refused)
     said = f"{counted(count, 'dead letter')} {'is' if count == 1 else 'are'} {done}"

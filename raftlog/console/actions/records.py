@@ -1,4 +1,4 @@
-"""Sends a record, and sends one again."""
+"""Console actions that send a new record, or a copy of an existing one."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftlog.record.types import Headers, Record
 
 TIMEOUT_MS: Final = 30_000
-"""So long somebody waits before the page for an acknowledgement."""
+"""How long an action waits for topic metadata or an acknowledgement while the user watches the dialog."""
 
 
 class _Content(NamedTuple):
@@ -34,18 +34,18 @@ class _Content(NamedTuple):
 
 
 class SendRecord(Action, frozen=True):
-    """``raftlog produce``. Bytes are written as in a search: ``hex:00ff``."""
+    """Sends one record, like ``raftlog produce``. Binary data is entered as in a search: ``hex:00ff``."""
 
     topic: str
     key: str = ""
-    """Empty: it has none."""
+    """The record's key. An empty string means that the record has no key."""
     value: str = ""
     tombstone: bool = False
-    """It has no value."""
+    """Whether to send a tombstone, which is a record without a value."""
     headers: str = ""
-    """A line ``name=value`` for each."""
+    """The record's headers, one ``name=value`` per line."""
     partition: str = ""
-    """Empty: by its key."""
+    """The partition to send to. If the string is empty, the producer chooses the partition from the key."""
 
     def _content(self) -> _Content:
         return _Content(
@@ -66,13 +66,18 @@ class SendRecord(Action, frozen=True):
 
 
 class SendAgain(Action, frozen=True):
-    """``raftlog consume | raftlog produce``: a copy of a record, with its key, headers and time."""
+    """Sends a copy of a record with the same key, value, headers and timestamp.
+
+    The equivalent shell command is ``raftlog consume | raftlog produce``.
+    """
 
     topic: str
     partition: str
     offset: str
     to: str
-    """In the same topic the copy has the same partition, and in another one that of its key."""
+    """The destination topic. A copy in the same topic keeps its partition. In another topic, the key
+    determines the partition.
+    """
 
     async def _record(self, site: Site) -> Record:
         view = partition_of(await _topic(site, self.topic), parse_number(self.partition, "partition"))
@@ -115,7 +120,7 @@ def _header(line: str) -> tuple[str, bytes]:
 
 
 def _check(topic: TopicView, content: _Content) -> list[str]:
-    """Refuse what the topic does not take, and return warnings."""
+    """Raise an error if the topic would reject the record. Otherwise return warnings for the user."""
     if content.partition is not None:
         partition_of(topic, content.partition)
     if is_compacted(topic.config) and content.key is None:
@@ -128,7 +133,10 @@ def _deletes(topic: TopicView, content: _Content) -> bool:
 
 
 def _doubt_json(value: bytes | None) -> list[str]:
-    """A record cannot be taken back, and one with a missing quote may stop its consumers."""
+    """Return a warning if the value looks like JSON but does not parse.
+
+    A record cannot be withdrawn once it is sent, and a missing quote may break its consumers.
+    """
     if value is not None and value.lstrip().startswith((b"{", b"[")):
         try:
             msgspec.json.decode(value, type=msgspec.Raw)
@@ -138,7 +146,10 @@ def _doubt_json(value: bytes | None) -> list[str]:
 
 
 def _command(site: Site, topic: str, content: _Content) -> str:
-    """With a plain line and options if these can say it, and otherwise with a line of JSON."""
+    """Build the ``raftlog produce`` command that sends this record.
+
+    The command uses a plain input line and options if all parts are printable text, and JSON input otherwise.
+    """
     key, value = _text(content.key), _text(content.value)
     headers = [(name, _text(each)) for name, each in content.headers]
     texts = [value, "" if key is None else key, *(part for header in headers for part in header)]
@@ -152,7 +163,7 @@ def _command(site: Site, topic: str, content: _Content) -> str:
 
 
 def _text(data: bytes | None) -> str | dict[str, bytes] | None:
-    """As ``raftlog produce --json`` reads it."""
+    """Convert bytes to the form that ``raftlog produce --json`` reads: a string, or base64 if not UTF-8."""
     try:
         return None if data is None else data.decode()
     except UnicodeDecodeError as error:

@@ -1,4 +1,4 @@
-"""Creates, changes and deletes topics."""
+"""Console actions that create, change and delete topics."""
 
 from __future__ import annotations
 
@@ -23,13 +23,16 @@ if TYPE_CHECKING:
 
 
 class _Shape(Action, frozen=True):
-    """What a topic should be like. What is empty has its default, or stays as it is."""
+    """The form fields shared by the actions that create and alter a topic.
+
+    An empty field means the default for a new topic, and no change for an existing one.
+    """
 
     topic: str
     partitions: str = ""
     replicas: str = ""
     settings: dict[str, str] = msgspec.field(default_factory=dict)
-    """An empty value stands for the default."""
+    """Topic settings by name. An empty value selects the setting's default."""
 
     @property
     def count(self) -> int | None:
@@ -46,7 +49,7 @@ class _Shape(Action, frozen=True):
         return {name: value.strip() for name, value in self.settings.items() if value.strip()}
 
     def options(self) -> list[Option]:
-        """As ``raftlog topics create`` and ``alter`` take them."""
+        """Return the fields as options for ``raftlog topics create`` and ``raftlog topics alter``."""
         return [
             ("--partitions", self.count),
             ("--replication-factor", self.factor),
@@ -55,13 +58,13 @@ class _Shape(Action, frozen=True):
 
 
 class CreateTopic(_Shape, frozen=True):
-    """``raftlog topics create``"""
+    """Creates a topic, like ``raftlog topics create``."""
 
     async def plan(self, site: Site) -> Plan:
         validate_topic_name(self.topic)
         doubt = TopicConfig.model_validate(self.given).doubt
         if self.topic in (await site.look()).topics:
-            with contextlib.suppress(UnknownTopic):  # it was deleted since
+            with contextlib.suppress(UnknownTopic):  # the topic was deleted after the last sample
                 await site.log.describe_topic(self.topic)
                 raise TopicExists(f"there is a topic {self.topic!r} already")
         command = site.shell.command("raftlog topics create", [self.topic], self.options())
@@ -73,7 +76,7 @@ class CreateTopic(_Shape, frozen=True):
 
 
 class AlterTopic(_Shape, frozen=True):
-    """``raftlog topics alter``"""
+    """Changes a topic's settings, partition count or replication factor, like ``raftlog topics alter``."""
 
     async def plan(self, site: Site) -> Plan:
         if not (self.settings or self.count or self.factor):
@@ -104,7 +107,7 @@ class AlterTopic(_Shape, frozen=True):
         )
 
     def _configs(self, found: TopicDescription) -> tuple[TopicConfig, TopicConfig]:
-        """The present settings, and the new ones."""
+        """Return the topic's current config, and the config that it would have after this action."""
         own = {name: value for name, value in found.config.items() if name in TopicConfig.model_fields}
         changed = TopicConfig.names_of(self.settings)
         kept = {name: value for name, value in own.items() if name not in changed}
@@ -143,7 +146,7 @@ _REMOVED = {
 
 
 def _losses(before: TopicConfig, after: TopicConfig) -> Iterator[str]:
-    """Which records the new settings would remove, and the present ones keep."""
+    """Yield a warning for each way in which the new config deletes records that the current config keeps."""
     for name, text in _REMOVED.items():
         if _limit(after, name) < _limit(before, name):
             yield text.format(say_setting(name, getattr(after, name)))
@@ -159,7 +162,7 @@ def _limit(config: TopicConfig, name: str) -> float:
 
 
 class DeleteTopic(Action, frozen=True):
-    """``raftlog topics delete``"""
+    """Deletes a topic, like ``raftlog topics delete``."""
 
     topic: str
 

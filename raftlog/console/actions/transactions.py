@@ -1,4 +1,4 @@
-"""Aborts transactions."""
+"""The console action that aborts a transaction."""
 
 from __future__ import annotations
 
@@ -18,7 +18,11 @@ _ONLY_EPOCH: Final = "nothing is aborted, and only the epoch of its producer end
 
 
 class AbortTransaction(Action, frozen=True):
-    """``raftlog transactions abort``: that of a transactional id, or one that hangs in a partition."""
+    """Aborts a transaction, like ``raftlog transactions abort``.
+
+    The target is either the open transaction of a transactional id, or a hanging transaction in one
+    partition.
+    """
 
     id: str | None = None
     topic: str = ""
@@ -31,9 +35,11 @@ class AbortTransaction(Action, frozen=True):
         if self.id is not None:
             found = await site.log.describe_transaction(self.id)
             command = site.shell.command("raftlog transactions abort", [self.id])
-            if found.state != "ongoing":  # a new epoch is the first step to abort what hangs under this id
+            # This case is not an error: bumping the epoch is the first step in aborting a hanging transaction
+            # of this id.
+            if found.state != "ongoing":
                 return Plan(command, warnings=[f"{self.id} has no open transaction: {_ONLY_EPOCH}"])
-            which = f"{found.producer_id} {found.epoch}"  # start_ms may differ a little in each answer
+            which = f"{found.producer_id} {found.epoch}"  # not start_ms, which can vary between responses
             return Plan(
                 command, f"{says} Its producer gets TransactionAborted.", destroys=True, subject=which
             )

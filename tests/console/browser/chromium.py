@@ -1,6 +1,7 @@
-"""A headless Chromium, driven by Selenium with the chromedriver that belongs to it.
+"""Starts a headless Chromium, driven by Selenium through the matching chromedriver.
 
-``apt-get install chromium chromium-driver`` gets both on Debian; CHROMIUM and CHROMEDRIVER name others.
+On Debian, ``apt-get install chromium chromium-driver`` installs both. Set the environment variables CHROMIUM
+and CHROMEDRIVER to use other binaries.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ MISSING = "no Chromium: apt-get install chromium chromium-driver"
 
 @contextmanager
 def chromium(width: int = 1360, height: int = 900, scale: float = 1) -> Iterator[Chrome]:
-    """Start a browser that reaches this machine only, and end it."""
+    """Start a browser that can reach only this machine, and quit it when the block ends."""
     if BROWSER is None or DRIVER is None:
         raise FileNotFoundError(MISSING)
     options = ChromeOptions()
@@ -28,7 +29,7 @@ def chromium(width: int = 1360, height: int = 900, scale: float = 1) -> Iterator
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     for argument in (
         "--headless=new",
-        "--no-sandbox",  # of which root cannot make one
+        "--no-sandbox",  # Chromium's sandbox does not work when running as root
         "--disable-dev-shm-usage",
         "--disable-gpu",
         "--hide-scrollbars",

@@ -1,4 +1,4 @@
-"""A browser for all tests of this folder. Without one they are skipped, and say what is missing."""
+"""Provides one browser for all tests in this folder. If it is not installed, the tests are skipped."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _pages() -> Iterator[Pages]:
 
 @pytest.fixture
 def pages(_pages: Pages) -> Iterator[Pages]:
-    """A browser whose pages must not report any error."""
+    """Provide the browser, and fail the test if a page logs an error."""
     _pages.errors()
     yield _pages
     _pages.driver.get("about:blank")

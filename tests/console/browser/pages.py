@@ -1,4 +1,4 @@
-"""What the tests do in the browser: open a page, wait until it shows something, click and type."""
+"""Helpers for browser tests: open a page, wait for text, click and type."""
 
 from __future__ import annotations
 
@@ -23,22 +23,24 @@ const element = document.activeElement;
 return element.matches("body, main") ? "" : (element.labels?.[0] ?? element).innerText.trim();
 """
 STOPS_MAX = 100
-"""No page has more places where the Tab key stops."""
+"""An upper bound on the number of Tab stops on any page."""
 
 
 class Pages:
-    """The pages of a console in a browser.
+    """Drives the console's pages in a browser.
 
     Args:
-        driver: the browser.
+        driver: The Selenium driver of the browser.
     """
 
     def __init__(self, driver: Chrome) -> None:
         self.driver = driver
 
     def open(self, console: Console, path: str, shows: str) -> None:
-        """Open a page, and wait until this text is on it."""
-        self.driver.get("about:blank")  # otherwise another path of the same address may be opened by scripts
+        """Open the page at ``path``, and wait until it contains the text ``shows``."""
+        # Force a full page load. Otherwise the browser may treat the new URL as navigation within the current
+        # document.
+        self.driver.get("about:blank")
         self.driver.get(console.page(path))
         self.wait_for(shows)
 
@@ -48,25 +50,29 @@ class Pages:
         return waiting.until(lambda _: condition())
 
     def wait_for(self, text: str, inside: str = "body") -> None:
-        """Wait until an element shows a text."""
+        """Wait until the element that matches the selector ``inside`` shows ``text``."""
         try:
             self.until(lambda: text in self.text(inside))
         except Exception as error:
             raise AssertionError(f"{text!r} is not in: {self.text(inside)}") from error
 
     def text(self, inside: str = "body") -> str:
-        """What an element shows; empty if it is not there."""
+        """Return the visible text of the element that matches ``inside``, or an empty string if there is
+        none.
+        """
         script = "return document.querySelector(arguments[0])?.innerText ?? ''"
         return str(self.driver.execute_script(script, inside))
 
     def texts(self, selector: str) -> list[str]:
-        """The text of each of these elements, also where it cannot be seen without scrolling."""
+        """Return the text of every element that matches ``selector``, including those scrolled out of
+        view.
+        """
         script = "return Array.from(document.querySelectorAll(arguments[0]), (each) => each.textContent)"
         found: list[str] = self.driver.execute_script(script, selector)
         return found
 
     def find(self, selector: str, text: str = "") -> WebElement:
-        """Wait for an element that shows a text."""
+        """Wait for an element that matches ``selector`` and contains ``text``, and return it."""
 
         def look() -> WebElement | None:
             found = self.driver.find_elements(By.CSS_SELECTOR, selector)
@@ -77,15 +83,15 @@ class Pages:
         return element
 
     def type(self, *keys: str) -> None:
-        """Press keys, wherever the focus is."""
+        """Send key presses to the focused element."""
         ActionChains(self.driver, duration=0).send_keys(*keys).perform()
 
     def focused(self) -> str:
-        """The text of what has the focus, or of its label."""
+        """Return the text of the focused element, or of its label if it has one."""
         return str(self.driver.execute_script(FOCUSED))
 
     def tab_to(self, text: str, is_whole: bool = False) -> None:
-        """Press Tab until the focus is on something that shows a text."""
+        """Press Tab until the focused element contains ``text``, or equals it if ``is_whole`` is true."""
         self.wait_for(text)
         for _ in range(STOPS_MAX):
             if self.focused() == text or (not is_whole and text in self.focused()):
@@ -94,13 +100,13 @@ class Pages:
         raise AssertionError(f"the Tab key does not get to {text!r}")
 
     def press(self, text: str) -> None:
-        """Go to a button or a link by keyboard, and press Enter."""
+        """Tab to the button or link with this text, and press Enter."""
         self.tab_to(text, is_whole=True)
         self.type(Keys.ENTER)
 
     @contextmanager
     def as_phone(self) -> Iterator[None]:
-        """Make the page as narrow as that of a small phone, which no window can be."""
+        """Emulate the screen of a small phone, which is narrower than the smallest browser window."""
         size = {"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": False}
         self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
         try:
@@ -109,6 +115,6 @@ class Pages:
             self.driver.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
 
     def errors(self) -> list[dict[str, Any]]:
-        """What was reported in the browser's console since the last call."""
+        """Return the messages logged to the browser's JavaScript console since the last call."""
         found: list[dict[str, Any]] = self.driver.get_log("browser")
         return found

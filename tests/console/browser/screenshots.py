@@ -1,6 +1,6 @@
-"""Makes the screenshots of the console in docs/images: ``make screenshots``.
+"""Takes the screenshots of the console in docs/images. Run it with ``make screenshots``.
 
-The cluster is real and small. What its charts show of the time before is made up.
+The screenshots show a real, small cluster, but the history in the charts is synthetic.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ FONTS: Final = """
 document.documentElement.style.fontFamily = 'Inter, "Noto Sans", system-ui, sans-serif';
 document.documentElement.style.setProperty("--mono", '"JetBrains Mono", "DejaVu Sans Mono", monospace');
 """
-"""Like the fonts of a desktop; a server has few."""
+"""A script that selects desktop-like fonts, because a server has few fonts by default."""
 TOPICS: Final = {"orders": 6, "payments": 3, "page-views": 12, "customers": 3, "inventory": 3}
 BEHIND: Final = {"billing": 40, "fraud-check": 900, "search-index": 21_000}
-"""Group -> about how many records it is behind in "orders"."""
+"""The approximate lag of each group in the topic "orders"."""
 
 
 def order(random: Random, number: int) -> bytes:
-    """An order as JSON."""
+    """Return a random order, encoded as JSON."""
     items = [
         {"sku": f"{random.choice('ABC')}-{random.randrange(900):03}", "quantity": random.randrange(1, 4)}
         for _ in range(random.randrange(1, 4))
@@ -66,7 +66,7 @@ def order(random: Random, number: int) -> bytes:
 
 
 def fill(log: Log) -> None:
-    """Topics with records, groups that are behind, and an open transaction."""
+    """Create the topics and fill them with records."""
     random = Random(1)
     for name, partitions in TOPICS.items():
         settings = {"cleanup_policy": "compact"} if name == "customers" else {"retention_ms": 7 * 86_400_000}
@@ -81,7 +81,7 @@ def fill(log: Log) -> None:
 
 @contextmanager
 def traffic(log: Log) -> Iterator[None]:
-    """Write and read all the time, in the background, and leave a transaction open."""
+    """Produce and consume in the background with lagging groups, and keep one transaction open."""
     is_over = threading.Event()
 
     def write() -> None:
@@ -125,7 +125,7 @@ def traffic(log: Log) -> Iterator[None]:
 
 @contextmanager
 def made_up_past() -> Iterator[None]:
-    """Let consoles begin with charts that are full."""
+    """Patch the sampler so that new consoles start with synthetic history in their charts."""
     begin = Sampler.__init__
 
     def begin_with_past(sampler: Sampler, log: raftlog.aio.Log) -> None:
@@ -154,7 +154,10 @@ def made_up_past() -> Iterator[None]:
 
 
 def shoot(pages: Pages, name: str, health: str = "All is well") -> None:
-    """Save what the browser shows, once it has this health: followers lag for a moment now and then."""
+    """Save a screenshot once the health banner shows ``health``.
+
+    The wait is needed because followers occasionally lag for a moment.
+    """
     pages.wait_for(health, "#health")
     pages.driver.execute_script(FONTS)
     pages.driver.execute_async_script("document.fonts.ready.then(() => requestAnimationFrame(arguments[0]))")
@@ -166,7 +169,7 @@ def shoot(pages: Pages, name: str, health: str = "All is well") -> None:
 
 
 def shoot_all(pages: Pages, console: Console, log: Log) -> None:
-    """Take a picture of each page."""
+    """Take a screenshot of each page."""
     pages.open(console, "/", "/s in")
     pages.until(lambda: "writes" in pages.text(".table"))
     pages.until(lambda: int(pages.text(".now").split("/")[0]) > PER_SECOND * 0.9)

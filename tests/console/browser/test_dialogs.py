@@ -1,4 +1,4 @@
-"""Actions in a real browser: by keyboard alone, and on a phone."""
+"""Tests the action dialogs in a real browser, using only the keyboard, and on a phone-sized screen."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SIDEWAYS = """
 const wide = (element) => element.scrollWidth - element.clientWidth;
 return Math.max(...[document.documentElement, ...document.querySelectorAll("dialog, .table, nav")].map(wide));
 """
-"""By how many pixels something has to be scrolled sideways."""
+"""A script that returns the largest horizontal overflow on the page, in pixels."""
 BODIES = """
 const ask = window.fetch;
 window.bodies = [];
@@ -37,14 +37,16 @@ SUBMITS = 'window.submits = 0; addEventListener("submit", () => (window.submits 
 
 @pytest.fixture(scope="module")
 def console(cluster: LocalCluster) -> Iterator[Console]:
-    """A console that may change things."""
+    """Start a console with write access."""
     with raftlog.console(cluster.log, write=True) as console:
         yield console
 
 
 @pytest.fixture
 def pages(pages: Pages) -> Iterator[Pages]:
-    """The plans of what is half typed are refused, which a browser reports."""
+    """Provide the browser, but tolerate the errors that it logs when plans for half-typed input are
+    rejected.
+    """
     yield pages
     assert [each for each in pages.errors() if "/api/plan/" not in each["message"]] == []
 
@@ -101,7 +103,7 @@ def test_a_record_is_sent_sent_again_and_edited(
     pages.type(Keys.ENTER)
     pages.press("Send again…")
     pages.wait_for("raftlog consume --json notes -p 0:0 | ", "dialog")
-    pages.type(Keys.ENTER, Keys.ENTER)  # the second one sends no second copy
+    pages.type(Keys.ENTER, Keys.ENTER)  # the second Enter must not send a second copy
     pages.wait_for("at offset 1", "#told")
     pages.type(Keys.ESCAPE)
     pages.press("Edit a copy…")
@@ -189,7 +191,7 @@ def test_a_user_gets_a_permission_and_a_quota(cluster: LocalCluster, pages: Page
 def test_what_opens_a_dialog_does_not_also_confirm_it(
     cluster: LocalCluster, pages: Pages, console: Console
 ) -> None:
-    """The button may appear below the second half of a double click, and Enter may be held down."""
+    """The confirm button may appear under the second click of a double click, and Enter may be held down."""
     cluster.log.create_topic("once")
     pages.open(console, "/topics/once", "Settings")
     pages.press("Send a record…")

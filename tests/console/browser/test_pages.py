@@ -1,4 +1,4 @@
-"""The console in a real browser."""
+"""Tests the console's pages in a real browser."""
 
 from __future__ import annotations
 
@@ -55,7 +55,9 @@ window.fetch = async (address, options) => {
   return new Response(found, { headers: { "Content-Type": "application/json" } });
 };
 """
-"""Holds back the answers to requests that contain a text, until ``RELEASE``."""
+"""A script that delays the responses to requests whose URL contains a given string, until ``RELEASE``
+runs.
+"""
 RELEASE = """
 const held = window.held;
 window.held = null;
@@ -67,13 +69,13 @@ const left = (element) => Math.round(element.getBoundingClientRect().left);
 const lefts = (selector) => Array.from(document.querySelectorAll(selector), left);
 return [lefts(".heads span"), lefts(".records li:first-child .record > span")];
 """
-"""Where columns begin, and what is above them."""
+"""A script that returns the left edges of the column headings and of the first record's cells."""
 MARKUP = '<img src=x onerror="document.title=1"><script>document.title=2</script><b>bold</b>'
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    """Three brokers, with a topic that a group has read."""
+    """Start three brokers, with a topic that a group has partly read, and a queue."""
     with LocalCluster(brokers=3) as cluster:
         log = cluster.log
         log.create_topic("orders", partitions=3, replication_factor=3)
@@ -91,7 +93,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture(scope="module")
 def console(cluster: LocalCluster) -> Iterator[Console]:
-    """A console that only reads."""
+    """Start a read-only console."""
     with raftlog.console(cluster.log) as console:
         yield console
 
@@ -217,7 +219,7 @@ def test_markup_in_a_record_is_text(cluster: LocalCluster, pages: Pages, console
 def test_a_name_is_text_and_one_word_of_a_command(
     cluster: LocalCluster, pages: Pages, console: Console
 ) -> None:
-    """Kafka clients may name groups as they like."""
+    """Kafka clients can put any characters in a group's name."""
     cluster.log.create_topic("named")
     names = [f"{MARKUP}\u202egnp.\x1b[31m", "it's $(id)", "`id`\n\\", "\x9b2J'"]
     for name in names:
@@ -239,12 +241,13 @@ def test_a_link_puts_no_words_into_a_command(cluster: LocalCluster, pages: Pages
     (shown,) = pages.texts(".command code")
     words = split_by_bash(shown)
     assert words[words.index("--json") + 1 :] == ["-p", "0;echo x", "--key", "--yes", "--", "-linked"]
-    assert {error["source"] for error in pages.errors()} <= {"network"}  # the refusal
+    # the browser logs the rejected request
+    assert {error["source"] for error in pages.errors()} <= {"network"}
 
 
 @pytest.mark.slow
 def test_a_time_beyond_all_calendars_is_a_number(pages: Pages) -> None:
-    """Some of Kafka's clients send nanoseconds."""
+    """Some Kafka clients send timestamps in nanoseconds."""
     nanoseconds = 1_700_000_000_000_000_000
     with LocalCluster(kafka=True) as cluster, raftlog.console(cluster.log) as console:
         cluster.log.create_topic("late")
@@ -269,7 +272,7 @@ def test_a_record_shows_its_json_and_large_numbers_as_they_are(pages: Pages, con
 
 
 def run(cluster: LocalCluster, command: str) -> list[dict[str, Any]]:
-    """Run a command of the page as a shell does, and return the records that it prints."""
+    """Run a command shown on the page as a shell would, and return the records that it prints."""
     variable, program, *arguments = split_by_bash(command)
     assert (variable, program) == ("RAFTLOG_CLUSTER=local", "raftlog")
     session = Session(connect=lambda _: Log(cluster.bootstrap), start=None, shutdown=None, plan=None)  # type: ignore[arg-type]
@@ -315,18 +318,20 @@ def test_a_broker_dies_while_the_page_is_open(cluster: LocalCluster, pages: Page
         pages.until(lambda: pages.text().count("check that Ray runs") == 1)
         pages.open(console, "/topics/orders", "unreachable")
         pages.open(console, "/brokers/1", "unreachable")
-        pages.open(console, "/records?topic=orders", "50 records")  # from the new leaders
+        # The records now come from the new leaders.
+        pages.open(console, "/records?topic=orders", "50 records")
     finally:
         cluster.restart_broker(1)
     pages.wait_for("All is well", "#health")
-    assert {error["source"] for error in pages.errors()} <= {"network"}  # answers of 503 meanwhile are right
+    # 503 responses are expected while the broker is down.
+    assert {error["source"] for error in pages.errors()} <= {"network"}
 
 
 MANY = 10_000
 
 
 def many_topics(partition: PartitionDescription) -> list[TopicDescription]:
-    """MANY topics, and one with as many partitions."""
+    """Return descriptions of ``MANY`` topics, plus one topic with ``MANY`` partitions."""
     wide = [msgspec.structs.replace(partition, index=index) for index in range(MANY)]
     topics = [TopicDescription("wide", "0" * 32, {}, wide)]
     return topics + [
