@@ -1,4 +1,4 @@
-"""Brokers as processes of this machine, without Ray, for ``brokers.py``."""
+"""Runs brokers as local processes without Ray, for the ``brokers.py`` benchmark."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tables and figures as docs/PERFORMANCE.md shows them."""
+"""Formats tables and numbers for docs/PERFORMANCE.md."""
 
 from __future__ import annotations
 

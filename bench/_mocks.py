@@ -1,7 +1,8 @@
-"""Hundreds of mock brokers in one process, around one real broker that leads the metadata.
+"""Runs hundreds of mock brokers in one process, around one real broker that is the metadata leader.
 
-A mock registers, votes for the real broker, acknowledges the metadata's entries without keeping them, and
-answers each heartbeat with one of its own. So the real broker gets as many messages as in a real cluster.
+Each mock registers, votes for the real broker, acknowledges metadata entries without storing them, and
+replies to each heartbeat with one of its own. The real broker therefore receives as many messages as it would
+in a real cluster.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A Ray and a raftlog cluster of our own, for as long as a benchmark runs."""
+"""Starts a private Ray cluster and a raftlog cluster for the duration of a benchmark."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""What every benchmark shares: percentiles, facts of the machine, the table on the terminal and the JSON
-file."""
+"""Helpers that all benchmarks share: percentiles, machine details, the printed table and the JSON file."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""A stand-in for S3 on loopback that answers every request late: what an archive needs of it, and no more.
+"""A minimal fake S3 server on the loopback interface, which delays every response.
 
-It does not look at credentials. Those who use it have some all the same (:func:`slow_store` names them):
-without any, the client would ask the cloud's metadata address.
+The server implements only the operations that an archive needs, and ignores credentials. Clients must still
+be given credentials (:func:`slow_store` provides them), because a client without any would query the cloud's
+metadata address.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What raftlog aims at, as data; and what became of it.
+"""Defines raftlog's performance targets as data, and checks the results against them.
 
-A limit on the ratio of two contenders is judged by the median of the ratios within rounds of one run. Where
-nothing was measured an aim is open, and says so.
+A target for the ratio between two contenders is judged by the median of the per-round ratios in one run. A
+target without measurements is reported as open.
 """
 
 from __future__ import annotations

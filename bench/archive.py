@@ -1,9 +1,10 @@
-"""Archives: reading old records, what archiving costs brokers, and a restore.
+"""Benchmarks the archive: reading old records, the cost of archiving for brokers, and a restore.
 
-A stand-in for S3 takes 50 ms for each request.
+The object store is a fake S3 server that takes 50 ms for each request.
 
-Three brokers as Ray actors, replicated three times, in four parts. Topic "near" keeps its records on the
-brokers' disks, "far" only in the archive. A second cluster without an archive says what writing costs anyway.
+The benchmark has four parts, and uses three brokers as Ray actors with replication factor 3. The topic "near"
+keeps its records on the brokers' disks, and "far" keeps them only in the archive. A second cluster without an
+archive provides the baseline cost of writing.
 
     python bench/archive.py [--part NAMES] [--mb N] [--gb N] [--rounds N] [--json PATH]
 """

@@ -1,11 +1,13 @@
-"""Archives: what a sudden loss of all disks costs, and what it costs to be prepared for one.
+"""Measures how much data is lost if all disks fail at once, and the overhead of archiving against that.
 
-A stand-in for S3 takes 50 ms for each request. Three brokers in one process, in three parts:
+The object store is a fake S3 server that takes 50 ms for each request. Three brokers run in one process. The
+benchmark has three parts:
 
-- **produce**: one record after another, with an archive and without one, in turns.
-- **saved**: the same in a topic with ``flush="archive"``; and how long coordinators are held for each cut.
-- **loss**: a producer sends twenty records a second, until its process is killed, and the brokers with it.
-  What the archive lacks then was acknowledged within so many seconds.
+- **produce**: Sends one record at a time, alternating between clusters with and without an archive.
+- **saved**: Does the same in a topic with ``flush="archive"``, and measures how long the coordinators are
+  paused for each archive cut (cluster snapshot).
+- **loss**: A producer sends twenty records per second until its process, which also holds the brokers, is
+  killed. The result is how many seconds of acknowledged records are missing from the archive.
 
     python bench/archive_losses.py [--part produce,saved,loss] [--json PATH]
 """

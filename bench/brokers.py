@@ -1,8 +1,9 @@
-"""What a cluster costs by the number of its brokers: each one a process of this machine, without Ray.
+"""Measures how a cluster's overhead grows with its number of brokers, run as local processes without Ray.
 
-For each size a cluster is founded, rests, gets a topic with a partition for each broker, and rests again.
-Then three brokers of ten are killed at once, two of the five voters among them, and the controller replaces
-their replicas after five seconds. A thousand brokers are one real one, which leads the metadata, and mocks.
+For each size, the benchmark bootstraps a cluster, lets it idle, creates a topic with one partition per
+broker, and lets it idle again. Then it kills 30% of the brokers at once, including two of the five
+voters, and the controller replaces their replicas after five seconds. The cluster of a thousand brokers
+consists of mocks and one real broker, which is the metadata leader.
 
     python bench/brokers.py [--brokers N ...] [--mocks N] [--json PATH]
 """

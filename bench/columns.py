@@ -1,7 +1,8 @@
-"""Typed columns: how many rows a second one core decodes and encodes, without a cluster.
+"""Measures how many rows per second one core can decode into typed columns and encode, without a cluster.
 
-The values are orders with a time, a decimal, a list and a nested object: 170 bytes in JSON. "One by one"
-makes a Python object of each value, as pipelines do that decode them in a function of their own.
+The values are orders with a timestamp, a decimal, a list and a nested object, and take 170 bytes as JSON. The
+"one by one" baseline creates a Python object for each value, like a pipeline that decodes values in its own
+function.
 
     python bench/columns.py [--rows N] [--rounds N] [--json PATH]
 """

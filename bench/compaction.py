@@ -1,10 +1,11 @@
-"""What it takes to compact one partition: time, processor time and memory of the process that does it.
+"""Measures the elapsed time, CPU time and memory needed to compact one partition.
 
     python bench/compaction.py                        ten million keys of 1 KB; needs 25 GB of disk
     python bench/compaction.py --keys 1000000
 
-First all records are new. Then a tenth of the keys gets new values, and the partition is compacted again. The
-process has the usual priority here, not the lowest as in brokers, so that other programs matter less.
+In the first compaction, all records are new. Then a tenth of the keys get new values, and the partition is
+compacted again. To reduce interference from other programs, the compaction process runs at normal priority
+here, although brokers run it at the lowest.
 """
 
 from __future__ import annotations

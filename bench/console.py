@@ -1,9 +1,9 @@
-"""What a page of the console that is open costs three brokers, and how soon it shows something.
+"""Measures the load that an open console page puts on three brokers, and how soon the page shows data.
 
-    python bench/console.py 100 10000         with so many partitions, a hundred in each topic
+    python bench/console.py 100 10000         partition counts to test, with 100 partitions per topic
 
-A page asks for the line about the cluster's health and for its own content every two seconds, as Overview and
-Topics do.
+The simulated page requests the cluster's health and its own content every two seconds, as the Overview and
+Topics pages do.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Ray Data: read_topic and write_topic, against Parquet files of the same data and read_kafka on a Kafka.
+"""Compares read_topic and write_topic for Ray Data with Parquet files and with read_kafka on Apache Kafka.
 
-Three brokers as Ray actors (or of Kafka, never both at once) on this machine, replicated three times. A file
-is columns that one process wrote; a topic is records that anybody may append to at any time, so how much of
-Parquet's speed is reached is told, and not aimed at. The aim is three times read_kafka, where Java is there.
+Three brokers run on this machine with replication factor 3, either raftlog's as Ray actors or Kafka's, but
+never both at once. A Parquet file holds columns written by one process, whereas a topic holds records that
+any client can append to at any time. The speed relative to Parquet is therefore reported, but is not a
+target. The target is three times the speed of read_kafka, which is measured only if Java is installed.
 
     python bench/data.py [--mb N] [--rounds N] [--json PATH]
 """

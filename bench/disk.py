@@ -1,10 +1,11 @@
-"""What the disk alone gives: three processes write values of 1 MB and sync them, and do nothing else.
+"""Measures raw disk throughput: three processes write and sync values of 1 MB, and do nothing else.
 
     python bench/disk.py
 
-No network, no copies from one process to another, no checks: what replicates to three logs on this device
-cannot be quicker. A *log* keeps what it is given, so its file grows; a *ring* writes over the same 64 MB
-again and again. What a system has under way while it syncs goes into the next sync.
+There is no network, no copying between processes and no checking, so the result is an upper bound for any
+system that replicates to three logs on this device. In *log* mode, all data is kept and the file grows. In
+*ring* mode, the same 64 MB are overwritten repeatedly. Data that is in flight during a sync is included in
+the next sync.
 """
 
 from __future__ import annotations

@@ -1,13 +1,14 @@
-"""Nodes come and go under load: what each change costs, and whether anything is lost.
+"""Adds and removes nodes under load, and measures the impact of each change and whether records are lost.
 
-Ray nodes on this machine (``ray.cluster_utils.Cluster``), each with a directory for its broker, and one topic
-with six partitions. A producer sends 200 numbered records a second, to the partitions in turn, each
-acknowledged by itself, and a group of two consumers reads along and commits. Meanwhile nodes join, drain, are
-killed and come back, the metadata actor is killed, and all brokers are restarted one after another.
+The setup is several Ray nodes on this machine (``ray.cluster_utils.Cluster``), each with a directory for its
+broker, and one topic with six partitions. A producer sends 200 numbered records per second to the partitions
+in turn, each acknowledged separately, while a group of two consumers reads and commits. Meanwhile nodes join,
+drain, are killed and return, the metadata actor is killed, and all brokers go through a rolling restart.
 
-Of each step: how long until everything is as it should be (all brokers with as many replicas and leaders,
-give or take one, and none that lags), and the longest time from a send to its acknowledgement meanwhile. At
-the end everything is read back: what was acknowledged and is missing is lost, what is there twice is doubled.
+For each step, the benchmark reports how long the cluster takes to converge (replicas and leaders balanced to
+within one, and no broker lagging), and the highest acknowledgement latency during that time. At the end it
+reads everything back. An acknowledged record that is missing counts as lost, and a record that appears twice
+counts as doubled.
 
     python bench/elastic.py [--replace-after S] [--json PATH]
 """

@@ -1,12 +1,13 @@
-"""Failover: the broker that leads is killed, twenty times; how long until the next acknowledged write?
+"""Measures failover time: kills the leader twenty times, and times the next acknowledged write.
 
-Three brokers as Ray actors, one topic with one partition. A producer sends a numbered record every two
-milliseconds all the while. Kills alternate between ``ray.kill`` of the leader's actor and SIGKILL of its
-process. The clock runs from the call that kills to the acknowledgement of a record that was sent after the
-process was gone, so no acknowledgement of the dead leader counts. The next kill waits until the broker is
-back under a new process id and every replica has caught up. At the end everything is read back from offset
-0: an acknowledged record that is missing is lost, a number that is there twice is doubled, one that is
-elsewhere than its acknowledgement said is moved.
+The setup is three brokers as Ray actors, and one topic with one partition. A producer sends a numbered record
+every two milliseconds throughout. Kills alternate between ``ray.kill`` on the leader's actor and SIGKILL to
+its process. The time is measured from the kill call to the acknowledgement of a record that was sent after
+the process had exited, so acknowledgements from the old leader never count. Before the next kill, the
+benchmark waits until the broker is back with a new process id and every replica has caught up.
+
+At the end, everything is read back from offset 0. An acknowledged record that is missing counts as lost, one
+that appears twice as doubled, and one that is not at its acknowledged offset as moved.
 
     python bench/failover.py [--kills N] [--json PATH]
 """

@@ -1,16 +1,16 @@
-"""The floor: what three bare processes need to replicate a frame with a sync on each.
+"""The *floor*: a minimal baseline in which three processes replicate a message and each syncs it to disk.
 
-No Raft, no checks, no records: a leader and two followers, each one uvloop loop and one writer thread over
-a file that is fully written beforehand (so that a sync never has to grow it). The client sends a frame to
-the leader; the leader hands it to its writer thread and, in parallel, to both followers; a follower answers
-once it has synced; the leader answers as soon as two of the three have it durably. Whatever waits while a
-sync is under way goes into the next one (group commit). It is as lean as pure Python gets, and the
-yardstick that ``regress.py`` holds raftlog against.
+The baseline has no Raft, no checks and no records. It consists of a leader and two followers. Each has one
+uvloop event loop and one writer thread, and writes to a file that was filled in advance so that a sync never
+has to extend it. The client sends a frame to the leader, which passes it to its writer thread and to both
+followers in parallel. A follower responds once it has synced, and the leader responds as soon as the frame is
+durable on two of the three. Frames that arrive during a sync share the next one (group commit). This is as
+lean as pure Python gets, and ``regress.py`` uses it as the reference for raftlog.
 
-A log has to keep what it is given: a floor that *keeps* writes to a file that grows, so that every sync has
-new blocks to find and to note, and begins anew only after a gigabyte.
+A real log has to keep its data. The *keep* variant therefore appends to a growing file, so that every sync
+has to allocate and record new blocks, and it starts over only after a gigabyte.
 
-The module run as a program is one of the three processes: ``floor.py ring|keep FILE [FOLLOWER'S PORT ...]``.
+Running this module starts one of the three processes: ``floor.py ring|keep FILE [FOLLOWER'S PORT ...]``.
 """
 
 from __future__ import annotations

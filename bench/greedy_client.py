@@ -1,10 +1,10 @@
-"""What one greedy client costs the others, without a quota and with one.
+"""Measures how much one greedy client slows down other clients, with and without a quota.
 
-    python bench/greedy_client.py               half a minute
+    python bench/greedy_client.py               takes half a minute
 
-A modest Kafka client sends one record after another to one broker, and waits for each acknowledgement: first
-alone, then beside a client that writes as fast as it can, and then again after that client got a quota. The
-clients and the broker are three processes on this machine.
+A well-behaved Kafka client sends one record at a time to one broker, and waits for each acknowledgement. It
+runs first alone, then alongside a client that writes as fast as it can, and then again after that client has
+been given a quota. The clients and the broker are three processes on this machine.
 """
 
 from __future__ import annotations

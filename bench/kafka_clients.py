@@ -1,10 +1,10 @@
-"""Kafka clients: raftlog's listener beside Apache Kafka, with the same client and the same settings.
+"""Compares raftlog's Kafka listener with Apache Kafka, using the same client and the same settings.
 
-Both run at the same time, three brokers each, and take turns, once for each of two promises: a majority has
-synced a record before it is acknowledged, or has only written it. Some works are done once more with TLS, and
-without it beside that. Takes about a quarter of an hour, and writes the tables of docs/PERFORMANCE.md and of
-README.md. ``--in-memory`` measures what does not depend on the disk that all six brokers share, and writes no
-page.
+Both systems run at the same time with three brokers each, and are measured alternately. The comparison is
+made for two durability levels: a record is acknowledged after a majority has synced it, or after a majority
+has only written it. Some workloads are repeated with and without TLS. A run takes about 15 minutes, and
+updates the tables in docs/PERFORMANCE.md and README.md. ``--in-memory`` removes the influence of the disk
+that all six brokers share, and does not update any page.
 
     python bench/kafka_clients.py [--in-memory] [--rounds N] [--only 'batch-*'] [--json PATH]
 """

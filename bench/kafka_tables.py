@@ -1,6 +1,6 @@
-"""The tables of ``kafka_clients.py``: what Kafka's clients get from raftlog's listener and from Apache Kafka.
+"""Builds the result tables for ``kafka_clients.py``, which compares raftlog's listener with Apache Kafka.
 
-Two servers are only compared where both promise the same of a record that they have acknowledged.
+Two servers are compared only if they give the same durability guarantee for an acknowledged record.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""How long producers wait for acknowledgements while a partition is compacted, beside how long without that.
+"""Compares the acknowledgement latency of a producer with and without a compaction in progress.
 
     python bench/latency_during_compaction.py               two compactions of 300 MB
 
-One record after another is sent to a topic of its own, on three brokers. Meanwhile another topic is filled,
-and then compacted. First one broker makes the new volumes, then the others get them from it. "Without" is the
-time before and after.
+The producer sends one record at a time to its own topic on three brokers. Meanwhile another topic is filled
+and then compacted. One broker first writes the new volumes (compacted segments), and then the others copy
+them from it. The "without" results come from the periods before and after the compaction.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
-"""Ray Serve's tasks on a work queue of NATS, for ``serve.py``. Serve has no such adapter, and this one has
-only what is measured: no retries, delays or cancelling, which would cost it time."""
+"""A Ray Serve task adapter for a NATS work queue, used by ``serve.py``.
+
+Serve has no adapter for NATS. This one implements only what the benchmark measures, and omits retries, delays
+and cancellation, which would slow it down.
+"""
 
 from __future__ import annotations
 

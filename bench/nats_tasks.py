@@ -1,7 +1,7 @@
-"""Tasks on NATS JetStream, for ``queues.py`` and ``serve.py``: a work queue, and a bucket for results.
+"""A task queue on NATS JetStream for ``queues.py`` and ``serve.py``: a work queue and a bucket for results.
 
 Both have three replicas on file storage, and the servers sync before they acknowledge. A task stays in its
-stream until a worker acknowledges it, which it does when the result is stored.
+stream until a worker acknowledges it, which the worker does after it has stored the result.
 """
 
 from __future__ import annotations

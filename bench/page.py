@@ -1,8 +1,10 @@
-"""docs/PERFORMANCE.md with its plots, and bench/results/README.md, from the results. What stands between
-markers is written here, the rest by hand. The first page has what users decide by, the second one the rest.
+"""Writes the benchmark results into docs/PERFORMANCE.md, with its plots, and bench/results/README.md.
 
-A marker is a comment on a line of its own, ``<!-- bench:latency -->``, and ends with ``<!-- /bench -->``.
-``python bench/page.py`` writes the tables anew, without the plots, which need matplotlib.
+The first page has the results that users need for decisions, and the second has the rest. Only the text
+between markers is generated. A generated section starts with a comment on its own line, such as
+``<!-- bench:latency -->``, and ends with ``<!-- /bench -->``.
+
+``python bench/page.py`` regenerates the tables, but not the plots, which need matplotlib.
 """
 
 from __future__ import annotations

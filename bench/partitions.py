@@ -1,9 +1,9 @@
-"""What many partitions cost three brokers on this machine, without Ray: each broker is a process.
+"""Measures the cost of many partitions on three brokers, which run as local processes without Ray.
 
-    python bench/partitions.py 1000 3000 10000        as one topic each
-    python bench/partitions.py 3000 --topics 10       as ten topics
+    python bench/partitions.py 1000 3000 10000        each partition count as one topic
+    python bench/partitions.py 3000 --topics 10       spread over ten topics
 
-Times depend on what else the machine does. Processor time, elections and memory hardly do.
+Elapsed times depend on other load on the machine. CPU time, elections and memory hardly do.
 """
 
 from __future__ import annotations

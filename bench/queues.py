@@ -1,15 +1,17 @@
-"""Queues of tasks: raftlog, NATS JetStream, and Celery with Redis.
+"""Compares task queues: raftlog, NATS JetStream, and Celery with Redis.
 
-Each has workers in processes of their own. For each task, a worker writes eight bytes to a file: how long ago
-the task was put. So what is counted are tasks that have begun, and each program does the same for one. Tasks
-with results count when these can be read: in ``tasks.results``, in a bucket of NATS, or in Redis.
+Each system has its workers in separate processes. For each task, a worker writes eight bytes to a file: the
+time since the task was enqueued. The benchmark therefore counts tasks that have started, and every system
+does the same work per task. A task with a result counts once the result can be read from ``tasks.results``, a
+NATS bucket or Redis.
 
-With ``--full``, raftlog's queue then goes on with a million finished tasks and 10,000 delayed ones, to see
-whether they cost anything; and a worker is killed, to see how soon another one has its task.
+With ``--full``, raftlog's queue is measured again with a million finished tasks and 10,000 delayed tasks, to
+see whether they slow it down. Then a worker is killed, to see how soon another worker receives its task.
 
     python bench/queues.py [--tasks N] [--workers N] [--waits N] [--only NAME]... [--full] [--json PATH]
 
-Celery needs `pip install 'celery[redis]'` and redis-server on the PATH. What is not installed is left out.
+Celery needs `pip install 'celery[redis]'` and redis-server on the PATH. Systems that are not installed are
+skipped.
 """
 
 from __future__ import annotations

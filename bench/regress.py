@@ -1,9 +1,9 @@
-"""Has raftlog lost ground? Its ratios to the floor, measured anew, against those of the kept results.
+"""Detects performance regressions by comparing raftlog's ratio to a baseline with the stored results.
 
-Machines differ and are never quiet; a ratio to three bare processes on the same machine in the same minute
-says more than a number of milliseconds. Each work is run anew for raftlog and the floor alone, and its
-ratio may be worse than the kept one by the tolerance; who finds one beyond it runs the work again before
-believing it.
+Machines differ and are never idle, so absolute times say little. A ratio to the minimal baseline in
+``floor.py``, measured on the same machine in the same minute, is more reliable. Each workload is rerun for
+raftlog and the baseline only, and its ratio may be worse than the stored one by at most the tolerance. A
+workload that exceeds the tolerance is run a second time before it is reported as a regression.
 
     python bench/regress.py [--tolerance 0.25] [--only 'latency-*']
 """

@@ -1,15 +1,17 @@
-"""The bench: every contender does every work, in turn, in one run; results, tables, plots and aims.
+"""The main benchmark: runs every workload on every contender, and writes results, tables and plots.
 
-    python bench/run.py                    # quick: a few minutes
-    python bench/run.py --size full        # longer turns and more rounds, and what needs gigabytes
-    python bench/run.py --only 'send-*'    # these works; the results of the others stay as they are
+    python bench/run.py                    # quick run, which takes a few minutes
+    python bench/run.py --size full        # longer and more rounds, plus workloads that need gigabytes
+    python bench/run.py --only 'send-*'    # only these workloads; other results are kept
     python bench/run.py --with raftlog floor --json results.json   # only these contenders
-    python bench/run.py --page             # write the page and the plots anew from the results
+    python bench/run.py --page             # regenerate the page and the plots from the stored results
 
-A round of a work is one turn of each contender; each round begins with another of them. Before each turn
-what others have left in the page cache is written out, so that nobody pays for somebody else's disk. After
-each turn the servers must hold every record. Results go to ``results/bench.json``, works that were not run
-stay; a work is only ever replaced as a whole, so that whatever stands side by side was measured in one run.
+In one round of a workload, each contender runs once, and each round starts with a different contender. The
+page cache is flushed before each contender runs, so that none pays for another's disk writes. Afterwards the
+servers must hold every record. The results are checked against the targets in ``aims.py``.
+
+Results are stored in ``results/bench.json``, where those of workloads that were not run are kept. A
+workload's results are always replaced as a whole, so numbers that appear side by side come from the same run.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""How long ``log.run`` takes to keep the result of a step, and to open a run that has many.
+"""Measures how long ``log.run`` takes to store the result of a step, and to open a run with many steps.
 
     python bench/runs.py                     100,000 steps
     python bench/runs.py --steps 10000
 
-The cluster is three brokers without Ray, on the same machine.
+The cluster has three brokers on the same machine, without Ray.
 """
 
 from __future__ import annotations

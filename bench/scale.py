@@ -1,8 +1,7 @@
-"""What many partitions cost, and how long a broker with much on its disk takes to start. raftlog's own:
-nobody to compare with.
+"""Measures the cost of many partitions, and the startup time of a broker with a lot of data on disk.
 
-``run.py`` runs the works here, each with a cluster to itself on the Ray of the run. For up to 10,000
-partitions, without Ray::
+These workloads measure only raftlog, without a comparison. ``run.py`` runs each of them on a separate raftlog
+cluster inside the run's Ray cluster. To measure up to 10,000 partitions without Ray::
 
     python bench/scale.py 1000 10000        the same as partitions.py
 """

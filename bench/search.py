@@ -1,7 +1,8 @@
-"""How fast the console searches records, and how fast it answers other questions meanwhile. Each of the three
-brokers is a process.
+"""Measures how fast the console searches records, and how fast it serves other requests during a search.
 
-    python bench/search.py 1000000         so many records of 1,000 bytes
+Each of the three brokers runs in its own process.
+
+    python bench/search.py 1000000         the number of records, of 1,000 bytes each
 """
 
 from __future__ import annotations

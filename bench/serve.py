@@ -1,11 +1,11 @@
-"""Ray Serve's tasks: the same application with raftlog's adapter, with Celery's, and with one for NATS.
+"""Compares task adapters for Ray Serve by running the same application on raftlog, Celery and NATS.
 
-Its handler writes to a file how long ago the task was enqueued, and returns that as the result.
+The application's handler writes the time since the task was enqueued to a file, and returns it as the result.
 
     python bench/serve.py [--tasks N] [--waits N] [--only NAME]... [--json PATH]
 
-Celery needs `pip install 'celery[redis]'` and redis-server on the PATH. NATS needs what `make bench`
-installs.
+Celery needs `pip install 'celery[redis]'` and redis-server on the PATH. `make bench` installs what NATS
+needs.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""A consumer that does not come, and a follower that stands still: what others notice, and how much memory it
-takes.
+"""Measures how a stalled consumer or a stalled follower affects other clients and memory use.
 
-One producer sends at a fixed rate to one partition with three replicas, one consumer reads along. In turn
-nothing is slow; a second consumer, in a process of its own, takes one record and no more; a follower's
-process is stopped (SIGSTOP), and goes on at the end. Each turn has a topic of its own.
+One producer sends at a fixed rate to one partition with three replicas, while one consumer reads. Three
+scenarios run in turn, each with its own topic. In the first, nothing is stalled. In the second, another
+consumer in a separate process takes one record and then stops polling. In the third, a follower's process is
+suspended with SIGSTOP and resumed at the end.
 
     python bench/slow.py [--seconds N] [--rounds N] [--json PATH]
 """

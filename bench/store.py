@@ -1,4 +1,4 @@
-"""The results that are kept: one JSON file with a section for each work."""
+"""Loads and saves benchmark results, which are stored in one JSON file with a section for each workload."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""How long ``log.table`` takes to load a topic, how much memory it needs, and how soon it has a new record.
+"""Measures the load time and memory use of ``log.table``, and how soon it reflects a new record.
 
-    python bench/table.py                     a million keys, values of 100 bytes
+    python bench/table.py                     a million keys, with values of 100 bytes
     python bench/table.py --keys 100000
 
-The cluster is one broker without Ray, on the same machine. The table is in a process of its own.
+The cluster has one broker on the same machine, without Ray. The table runs in a separate process.
 """
 
 from __future__ import annotations

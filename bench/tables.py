@@ -1,8 +1,9 @@
-"""From a topic into an Iceberg table: raftlog.write_iceberg, which commits offsets with the rows, against Ray
-Data's own write_iceberg, which does not.
+"""Compares two ways of copying a topic into an Iceberg table.
 
-Three brokers as Ray actors on this machine. Both read the same records, parse them, and write them to a new
-table, whose catalog is SQLite. Then the same in a stream of several batches. The aim is 0.9 times Ray's rate.
+raftlog.write_iceberg commits offsets together with the rows, and Ray Data's own write_iceberg does not. Three
+brokers run as Ray actors on this machine. Both writers read the same records, parse them, and write them to a
+new table with a SQLite catalog. The test is then repeated as a stream of several batches. The target is 0.9
+times the rate of Ray's writer.
 
     python bench/tables.py [--records N] [--rounds N] [--json PATH]
 """

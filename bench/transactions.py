@@ -1,12 +1,15 @@
-"""What transactions cost: 1,000 records of 100 B over 3 partitions in each, against producing without them.
+"""Measures the overhead of transactions, each with 1,000 records of 100 B spread over 3 partitions.
 
-Three brokers as Ray actors, replication 3, synced. Plain: an idempotent producer sends the same records in
-the same way, a record a call, and everything is acknowledged at the end of the run. One after another: each
-transaction begins when the one before is committed. Side by side: two producers, each in a thread of its own,
-so that one sends while the other commits. confluent-kafka makes its transactions in the same way, on
-raftlog's Kafka listener, and on three brokers of Apache Kafka where there is a Java to run them. A round is
-all contenders, one after another; every record is in the log exactly once, which a reader of committed
-records counts at the end.
+Three brokers run as Ray actors, with replication factor 3 and synced writes. There are three modes:
+
+- Plain: An idempotent producer sends the same records in the same way, one per call, without transactions.
+  All of them are acknowledged by the end of the run.
+- One after another: Each transaction begins when the previous one has committed.
+- Side by side: Two producers run in separate threads, so that one sends while the other commits.
+
+confluent-kafka runs its transactions in the same way, against raftlog's Kafka listener and, if Java is
+installed, against three Apache Kafka brokers. In each round, all contenders run one after another. At the
+end, a read_committed consumer counts the records to verify that each is in the log exactly once.
 
     python bench/transactions.py [--in-memory] [--rounds N] [--seconds S] [--json PATH]
 """

@@ -1,7 +1,7 @@
-"""What it costs to reach brokers through calls of their actors instead of their ports.
+"""Measures the overhead of reaching brokers through Ray actor calls instead of TCP connections.
 
-Three brokers as Ray actors on this machine, one client, one partition replicated three times; the two ways
-take turns.
+The setup is three brokers as Ray actors on this machine, one client, and one partition with three replicas.
+The two transports are measured alternately.
 
     python bench/transport.py [--seconds N] [--rounds N] [--json PATH]
 """

@@ -1,4 +1,4 @@
-"""What is measured: the works that contenders do in turn."""
+"""Defines the workloads that the benchmark runs on each contender."""
 
 from __future__ import annotations
 

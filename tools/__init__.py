@@ -1,1 +1,1 @@
-"""Programs that write parts of the project's source and manual. Tests compare their output with the files."""
+"""Tools that generate source files and manual pages. Tests check that the generated files are up to date."""

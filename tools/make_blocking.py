@@ -1,5 +1,7 @@
-"""``raftlog.Log`` administers a cluster with the methods of ``raftlog.aio.Log``. They are written once, and
-``python -m tools.make_blocking`` makes the blocking ones of them."""
+"""Generates the blocking admin methods of ``raftlog.Log`` from the async ones of ``raftlog.aio.Log``.
+
+Only the async methods are written by hand. Run ``python -m tools.make_blocking`` after changing them.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +59,7 @@ class BlockingMethods(ABC):
 
 
 def made() -> str:
-    """The text of the module."""
+    """Return the source code of the generated module."""
     methods: list[str] = []
     imports = {f"from raftlog.client.admin.{module} import {name}" for module, name in SOURCES.items()}
     types: set[str] = set()
@@ -87,19 +89,21 @@ def made() -> str:
 
 
 def type_imports(tree: ast.Module) -> list[ast.stmt]:
-    """What stands below ``if TYPE_CHECKING``."""
+    """Return the statements inside the module's ``if TYPE_CHECKING`` blocks."""
     return [line for each in tree.body if isinstance(each, ast.If) for line in each.body]
 
 
 def imported(lines: list[ast.stmt]) -> Iterator[tuple[str, str]]:
-    """(name, module) of each import."""
+    """Yield (name, module) for each name that a ``from`` import in ``lines`` imports."""
     for line in lines:
         if isinstance(line, ast.ImportFrom):
             yield from ((each.name, str(line.module)) for each in line.names)
 
 
 def blocking(method: ast.AsyncFunctionDef, lines: list[str]) -> str:
-    """The method that waits for this one."""
+    """Return the source code of a blocking method that calls the async ``method`` and waits for its
+    result.
+    """
     documented = method.body[0]
     head = "\n".join(lines[method.lineno - 1 : documented.end_lineno]).replace("async def", "def", 1)
     places = [each.arg for each in method.args.args[1:]]
@@ -111,7 +115,7 @@ def blocking(method: ast.AsyncFunctionDef, lines: list[str]) -> str:
 
 
 def formatted(text: str) -> str:
-    """The text in the style of this project."""
+    """Sort the imports of the source code and format it with ruff."""
     for command in (["check", "--select", "I", "--fix", "--quiet"], ["format", "--quiet"]):
         ruff = [sys.executable, "-m", "ruff", *command, "--stdin-filename", str(MADE), "-"]
         text = subprocess.run(ruff, input=text, capture_output=True, text=True, check=True).stdout

@@ -1,4 +1,4 @@
-"""Finds the pages of the manual and their parts, wherever they are. Tools and tests name no page."""
+"""Finds the manual's pages and parses their parts, so that tools and tests need not hard-code page names."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MOVED: Final = re.compile(r"# .*\n\nThis page has moved to \[")
 
 
 class Block(NamedTuple):
-    """A block of code, with the comments directly above it."""
+    """A fenced code block, together with the HTML comments directly above it."""
 
     language: str
     text: str
@@ -27,17 +27,17 @@ class Block(NamedTuple):
 
 
 def pages() -> list[Path]:
-    """The README and all pages below ``docs``."""
+    """Return the paths of the README and of all pages under ``docs``."""
     return [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
 
 
 def hand_written() -> list[Path]:
-    """The pages without the reference, and without those that have moved."""
+    """Return all pages except the generated reference and the redirect stubs of pages that have moved."""
     return [page for page in pages() if REFERENCE not in page.parents and not moved(read(page))]
 
 
 def for_users() -> list[Path]:
-    """The hand-written pages without those for contributors."""
+    """Return the hand-written pages, except those for contributors."""
     return [page for page in hand_written() if CONTRIBUTING not in page.parents]
 
 
@@ -50,17 +50,20 @@ def name_of(page: Path) -> str:
 
 
 def anchor(heading: str, separator: str = "-") -> str:
-    """How links name a heading, on git hosts and in the site."""
+    """Return the link anchor of a heading, as both git hosts and the documentation site generate it."""
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", separator)
 
 
 def links(text: str) -> list[str]:
-    """Where the links of a page lead, but for those to other hosts."""
+    """Return the targets of a page's links, except links to other hosts."""
     return [each for each in _LINK.findall(FENCE.sub("", text)) if not re.match(r"[a-z]+:", each)]
 
 
 def moved(text: str) -> dict[str, str]:
-    """For a page that has moved: former anchor -> the link below that heading; "" is the page itself."""
+    """Parse the redirect stub of a page that has moved, or return an empty dict for any other page.
+
+    The result maps each old anchor to its new location. The key "" stands for the page as a whole.
+    """
     if not _MOVED.match(text):
         return {}
     first, *sections = re.split(r"^#{2,} ", text, flags=re.MULTILINE)
@@ -68,7 +71,7 @@ def moved(text: str) -> dict[str, str]:
 
 
 def parts(text: str) -> Iterator[Block | str]:
-    """The blocks of a page, and the comments that stand on lines of their own, in their order."""
+    """Yield, in order, a page's code blocks and the HTML comments that start a line."""
     marks: list[str] = []
     end = 0
     for found in re.finditer(rf"{FENCE.pattern}|^ *<!--(?P<comment>(?s:.*?))-->", text, re.MULTILINE):
@@ -85,7 +88,7 @@ def parts(text: str) -> Iterator[Block | str]:
 
 
 def example(name: str) -> str:
-    """The block below ``<!-- example: name -->``, on whichever page."""
+    """Return the code block marked with ``<!-- example: name -->``, from whichever page contains it."""
     blocks = (each for page in hand_written() for each in parts(read(page)) if isinstance(each, Block))
     found = [each.text for each in blocks if f"example: {name}" in each.marks]
     if len(found) != 1:
@@ -94,5 +97,5 @@ def example(name: str) -> str:
 
 
 def words(text: str) -> int:
-    """How many words a reader sees, those of code included."""
+    """Count the words that a reader sees on a page, including those in code."""
     return sum(1 for each in _LINK.sub("", COMMENT.sub("", text)).split() if re.search(r"[^\W_]", each))

@@ -1,7 +1,7 @@
 """Hooks for MkDocs (``mkdocs.yml``, ``make docs``).
 
-The site has the layout of the repository, with the README as its first page. So the links that work on a git
-host work here as they are. Files that pages link to, such as examples, come along as plain text.
+The site mirrors the layout of the repository, with the README as its home page, so links that work on a git
+host also work on the site. Other files that pages link to, such as examples, are published as plain text.
 """
 
 from __future__ import annotations
@@ -16,22 +16,23 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files, InclusionLevel
 from mkdocs.structure.pages import Page
 
-sys.path.insert(0, str(Path(__file__).parents[1]))  # MkDocs loads this file by its path
+# MkDocs loads this file by path, so the repository root is not on sys.path.
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from tools import manual
 
 _PICTURES: Final = (".png", ".webp", ".svg")
 _WEIGHT: Final = 0.6
-"""In the search, of the reference and what else is not written for users' questions."""
+"""The search ranking weight of the reference and of other pages that are not user guides."""
 
 
 def on_config(config: MkDocsConfig) -> None:
-    """Headings have the anchors that git hosts give them."""
+    """Give headings the same anchors as git hosts do."""
     config.mdx_configs.setdefault("toc", {})["slugify"] = manual.anchor
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """The theme's files, all pages, and whatever they link to."""
+    """Return the files of the site: the theme's files, all pages, and every file that they link to."""
     found = {each.src_uri: each for each in files if each.src_dir != config.docs_dir}
     for name in map(str, [*config.extra_css, *config.extra_javascript]):
         found[name] = File(name, str(manual.ROOT), config.site_dir, False)
@@ -47,12 +48,12 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             targets = (each.partition("#")[0] for each in manual.links(manual.read(manual.ROOT / name)))
             waiting += [posixpath.normpath(posixpath.join(posixpath.dirname(name), each)) for each in targets]
         elif not name.endswith(_PICTURES):
-            found[name].dest_uri += ".txt"  # browsers show it then
+            found[name].dest_uri += ".txt"  # so that browsers display the file instead of downloading it
     return Files(found.values())
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> None:
-    """The search offers the pages for users first, and none that has moved."""
+    """Rank user guides highest in the search, and exclude pages that have moved."""
     if manual.moved(markdown):
         page.meta["search"] = {"exclude": True}
     elif manual.ROOT / page.file.src_uri not in manual.for_users():
@@ -60,7 +61,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> None:
 
 
 def on_page_content(html: str, page: Page, **_: object) -> str:
-    """A page that has moved sends the browser on, to the new place of the heading in its address."""
+    """Add a script to each moved page that redirects the browser to the new location of the URL's anchor."""
     moved = manual.moved(page.markdown or "")
     if not moved:
         return html

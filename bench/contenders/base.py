@@ -1,7 +1,7 @@
-"""The interface behind which every contender stands, and what their implementations share.
+"""The interface that every benchmark contender implements, and code that the implementations share.
 
-A *system* is a set of servers, started once for a whole run. A *contender* is one way to use a system: a
-topic's settings and a client. Contenders of one system share its servers.
+A *system* is a set of servers, started once for a whole run. A *contender* is one way to use a system,
+defined by topic settings and a client. The contenders of one system share its servers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""All contenders, by the systems that they run on, in the order of tables."""
+"""Lists all benchmark contenders, grouped by system, in the order in which the result tables show them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The bare floor, see ``floor.py``: no topics, no records, nothing to read back; in two kinds."""
+"""Contenders for the two variants of the minimal replication baseline in ``floor.py``.
+
+The baseline has no topics or records, and its data cannot be read back.
+"""
 
 from __future__ import annotations
 

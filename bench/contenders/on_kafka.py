@@ -1,7 +1,7 @@
-"""Apache Kafka: three brokers that are controllers too (KRaft), confluent-kafka.
+"""Contenders for Apache Kafka: three combined broker and controller nodes (KRaft), with confluent-kafka.
 
-The jars are those of ``KAFKA_HOME`` (an unpacked release), or what Maven resolves from ``kafka.pom.xml``,
-once, into the user's cache.
+The jars come from ``KAFKA_HOME`` (an unpacked release). Without it, Maven resolves them once from
+``kafka.pom.xml`` into the user's cache.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""raftlog's brokers through Kafka's protocol: the same client as Apache Kafka's, with the same settings."""
+"""Contenders that use raftlog's Kafka listener, with the same client and settings as for Apache Kafka."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""NATS JetStream: three servers, a stream of three replicas on file storage, nats-py on uvloop."""
+"""Contenders for NATS JetStream: three servers, a file-backed stream with three replicas, and nats-py on
+uvloop.
+"""
 
 from __future__ import annotations
 

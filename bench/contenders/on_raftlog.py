@@ -1,5 +1,7 @@
-"""raftlog: three brokers as Ray actors, replication 3; synced before the acknowledgement, or within a
-second."""
+"""Contenders for raftlog: three brokers as Ray actors, with replication factor 3.
+
+Writes are synced to disk either before they are acknowledged or within a second.
+"""
 
 from __future__ import annotations
 

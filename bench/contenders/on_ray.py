@@ -1,5 +1,7 @@
-"""What Ray itself offers: its queue, and a bare actor. In the memory of one process; nothing is
-replicated."""
+"""Contenders that use only Ray: its built-in queue, and a plain actor.
+
+Both keep their data in the memory of one process, without replication.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Writes docs/reference/ from the source, and the figures of the other pages from the constants.
+"""Generates docs/reference/ from the source code, and updates the numbers that other pages quote from it.
 
-``python -m tools.reference`` does both, and ``tests/manual/test_reference.py`` fails until it has. Begin with
-``pages.py``: each page has a module. ``figures.py`` says how a page names a constant.
+``python -m tools.reference`` does both, and ``tests/manual/test_reference.py`` fails while the files are out
+of date. Start reading at ``pages.py``, which lists the module that generates each page. ``figures.py``
+explains how a page refers to a constant.
 """

@@ -1,4 +1,4 @@
-"""``python -m tools.reference``: brings the manual up to date, and names the pages that it has changed."""
+"""The ``python -m tools.reference`` command. It updates the manual and prints the pages that changed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages of the Python API: each exported name with its signature and docstring."""
+"""Generates the Python API reference, which has the signature and docstring of each exported name."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MODULES: Final = {
     "raftlog.serve": "api-serve.md",
     "raftlog.testing": "api-testing.md",
 }
-"""Those with an ``__all__`` -> their page."""
+"""Maps each module that has an ``__all__`` to the page that documents it."""
 _MORE: Final = {
     "raftlog.serde": (_MAIN, ("json", "string", "pydantic", "msgspec", "Serde")),
     "raftlog.testing.pytest_plugin": (
@@ -49,9 +49,9 @@ _INTERNAL: Final = {
     "Consumer": ("member", "positions_for_commit"),
     "Registry": ("connection",),
 }
-"""Members without an underscore that only raftlog's other classes use."""
+"""Members to leave out of the reference. They have no underscore, but only raftlog itself uses them."""
 _ELSEWHERE: Final = ("raftlog.errors", "raftlog.config", "raftlog.security.settings")
-"""Modules whose classes other pages explain."""
+"""Modules whose classes are documented on other reference pages."""
 _WIDTH: Final = 80
 _PROTOCOLS: Final = {
     "__enter__": "`with`",
@@ -66,7 +66,7 @@ _PROTOCOLS: Final = {
 
 
 class Entry(NamedTuple):
-    """A name on a page."""
+    """One documented name on a page of the API reference."""
 
     page: str
     title: str
@@ -74,7 +74,7 @@ class Entry(NamedTuple):
 
 
 def pages() -> dict[str, str]:
-    """File name -> text."""
+    """Return the Markdown of each API page, by file name."""
     entries = list(_exported())
     entries += _returned(entries)
     shown = [each for entry in entries for each in (entry, *_methods(entry))]
@@ -93,14 +93,16 @@ def _module_docstring(module: str) -> str:
 
 
 def _exported() -> Iterator[Entry]:
-    """Functions first, as their module has them, then the Log, then the other classes."""
+    """Yield the exported names of each module: functions in source order, then ``Log``, then other
+    classes.
+    """
     named = {module: (page, tuple(source.exported(module))) for module, page in MODULES.items()} | _MORE
     for module, (page, names) in named.items():
         entries = []
         for name in names:
             found = source.find(module, name)
             if found is None and (name.startswith("__") or source.parse(f"{module}.{name}")):
-                continue  # the version, or a module
+                continue  # the name is __version__ or a submodule
             if found is None:
                 raise LookupError(f"the definition of {module}.{name} was not found")
             if not found.module.endswith(".errors"):
@@ -117,7 +119,7 @@ def _place(module: str, entry: Entry) -> tuple[int, int]:
 
 
 def _returned(entries: list[Entry]) -> list[Entry]:
-    """The classes that are not exported, but are named by what these return or have, and so on."""
+    """Return the unexported classes that users can reach from ``entries`` through return types and fields."""
     known = {each.definition.node for each in entries}
     waiting, found = [each.definition for each in entries], []
     while waiting:
@@ -153,7 +155,9 @@ def _methods(entry: Entry) -> list[Entry]:
 
 
 def _find_link(shown: list[Entry], entry: Entry, name: str) -> str | None:
-    """Where a name is explained that stands in the docstring of ``entry`` or of one of its methods."""
+    """Return the link target for a name in the docstring of ``entry`` or its methods, or None if it has
+    none.
+    """
     if name.rpartition(".")[2] in errors.classes():
         return f"errors.md#{anchor(name.rpartition('.')[2])}"
     is_absolute = name.startswith("raftlog.")

@@ -1,4 +1,4 @@
-"""The page of commands, from the command line's own definitions."""
+"""Generates the command reference from the definitions of the CLI."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tools.manual import anchor
 from tools.reference.markdown import code, inline, joined, prose, table
 
 _COMMON: Final = ("--cluster",)
-"""Options that nearly all commands have, and that are explained once."""
+"""Options that nearly all commands have. The page explains them only once."""
 _KINDS: Final = {"int": "NUMBER", "float": "NUMBER", "str": "TEXT", "path": "PATH"}
 
 
 def commands(command: Any = None, name: str = "raftlog") -> Iterator[tuple[str, Any]]:
-    """(what is typed, its definition) for each group and command that ``--help`` shows."""
+    """Yield (full name, definition) for each command and command group that ``--help`` shows."""
     command = command or typer.main.get_command(main.app)
     yield name, command
     for word, each in getattr(command, "commands", {}).items():
@@ -90,7 +90,10 @@ def _typed(parameter: Any) -> str:
 
 
 def _value(option: Any) -> str:
-    """What stands for an option's value. Choices are joined by slashes, which a table's cell may have."""
+    """Return the placeholder for an option's value, such as NUMBER.
+
+    Choices are separated by slashes, because "|" would end a cell of a Markdown table.
+    """
     shown = str(option.display_type_rich(None) or "VALUE")
     kind = shown.removeprefix("<").removesuffix(">").removesuffix(" range")
     return _KINDS.get(kind, kind).replace("|", "/")

@@ -1,4 +1,4 @@
-"""The page of environment variables."""
+"""Generates the reference page for environment variables."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _OWN: Final = {
     "instead of asking for it.",
     "_RAFTLOG_COMPLETE": "A shell sets it while it completes a command, which then asks for no password.",
 }
-"""Those that ``Environment`` does not have."""
+"""Descriptions of the raftlog variables that are not fields of ``Environment``."""
 _FOREIGN: Final = {
     ("RAY_ADDRESS",): "The Ray cluster to connect to.",
     ("RAY_USE_TLS",): "Whether Ray's own connections use TLS. raftlog then does not greet Ray's port to see "

@@ -1,7 +1,7 @@
-"""The page of errors.
+"""Generates the reference page for errors.
 
-An error's cause is its docstring. Its remedy is the docstring's last paragraph if that begins with "Remedy:",
-and otherwise its own ``hint``.
+The cause of an error is taken from its docstring. The remedy is the docstring's last paragraph if that begins
+with "Remedy:", and otherwise the ``hint`` that the class defines.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ wrong, or what it names does not exist.
 
 @cache
 def classes() -> dict[str, type[RaftlogError]]:
-    """By name, the base class included."""
+    """Return all error classes by name, including the base class."""
     found = vars(errors).items()
     return {name: cls for name, cls in found if isinstance(cls, type) and issubclass(cls, RaftlogError)}
 
 
 def cause_and_remedy(cls: type[RaftlogError]) -> tuple[str, str]:
-    """Either is empty if the class itself has none."""
+    """Return the cause and the remedy of an error class. Each is empty unless the class itself defines it."""
     cause, _, remedy = inspect.cleandoc(cls.__doc__ or "").partition("\n\nRemedy: ")
     hint = vars(cls).get("hint", "")
     return cause, remedy or (hint and sentence(hint))

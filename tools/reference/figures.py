@@ -1,13 +1,14 @@
-"""Times, sizes and counts in the manual's sentences, taken from the source.
+"""Keeps the times, sizes and counts in the manual's prose in sync with the source code.
 
-A comment directly behind a figure names where it comes from. Git hosts and the site show only the figure::
+An HTML comment directly after a number names its source. Git hosts and the site show only the number::
 
     A lease ends after 30 seconds<!-- = task_queues.SILENT_SESSION_MS --> of silence.
 
-The name is the end of a module's path and then a constant, a setting (``config.TopicConfig.segment_bytes``),
-or an argument with a default (``raftlog.start.replace_after``). It says the unit of the source, as in
-``_MS``, ``_S`` and ``_BYTES``; otherwise ``in s`` follows it. The page keeps its own unit where the number is
-whole in it. ``%`` is for fractions.
+The name consists of the end of a module's path, followed by a constant, a setting
+(``config.TopicConfig.segment_bytes``) or an argument that has a default (``raftlog.start.replace_after``).
+The value's unit is taken from the name: ``_MS``, ``_S`` or ``_BYTES``. If the name has no unit, append one,
+such as ``in s``. The page keeps the unit that it already uses if the value is an integer in that unit. Use
+``%`` for fractions.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _FAMILIES: Final[dict[str, tuple[dict[str, Any], ...]]] = {
     "bytes": (_SIZES,),
     "": ({"": 1}, _PERCENT),
 }
-"""The source's unit -> the units that a page may use for it."""
+"""Maps the unit of a value in the source code to the sets of units in which a page may state it."""
 _WORDS: Final = (*_LONG, "byte")
 _UNITS: Final = "|".join([*(f"{word}s?" for word in _WORDS), *_SHORT, *_SIZES, *_PERCENT])
 _FIGURE: Final = re.compile(
@@ -40,11 +41,11 @@ _FIGURE: Final = re.compile(
 
 
 class WrongFigure(Exception):
-    """A page names what the source does not have, or in a unit that does not fit."""
+    """A page refers to a value that is not in the source code, or states it in an incompatible unit."""
 
 
 def written(text: str) -> str:
-    """A page with its figures as the source has them."""
+    """Return the text of a page with each annotated number updated from the source code."""
     code = [each.span() for each in FENCE.finditer(text)]
 
     def anew(found: re.Match[str]) -> str:
@@ -59,7 +60,11 @@ def written(text: str) -> str:
 
 
 def figure(name: str, like: str | None = None) -> str:
-    """The value of that name with its unit: ``like``, or another of its family. None: the one that fits."""
+    """Format the value that ``name`` refers to, with a unit.
+
+    The unit is ``like`` if the value is an integer in that unit, and otherwise a related unit. If ``like`` is
+    None, the largest unit that gives an integer is used.
+    """
     name, _, stated = name.partition(" in ")
     words = name.rpartition(".")[2].lower().split("_")
     unit = stated or next((each for each in ("ms", "s", "bytes") if each in words), "")
@@ -92,7 +97,10 @@ def _value(name: str) -> float:
 
 
 def _part(whole: Any, name: str) -> Any:
-    """An attribute, or the default of a setting or an argument; None if there is none."""
+    """Return the attribute ``name`` of an object, or the default of its field or argument with that name.
+
+    Return None if there is no such attribute, field or argument.
+    """
     if inspect.isfunction(whole):
         return getattr(inspect.signature(whole).parameters.get(name), "default", None)
     if inspect.isclass(whole):

@@ -1,4 +1,4 @@
-"""The page of Kafka's protocol: the requests that are served, and the settings of share groups."""
+"""Generates the reference page for the Kafka protocol: supported requests and share group settings."""
 
 from __future__ import annotations
 

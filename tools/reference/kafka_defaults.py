@@ -1,4 +1,4 @@
-"""Kafka's names and defaults, which the page of settings shows beside raftlog's."""
+"""Kafka's setting names and defaults, which the settings reference shows next to raftlog's."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ KAFKAS: Final[dict[str, dict[str, str]]] = {
     "security": {"client_certificates": "none", "principal_rules": "DEFAULT"},
     "serve": {},
 }
-"""Which settings Kafka has, too, and its own default; none is shown if that is empty."""
+"""The settings that Kafka also has, by section, with Kafka's default. An empty default is not shown."""
 
 SIMILAR: Final[dict[str, tuple[str, str]]] = {
     "append_bytes_max": ("replica.fetch.max.bytes", "1 MiB"),
@@ -72,4 +72,7 @@ SIMILAR: Final[dict[str, tuple[str, str]]] = {
     "transaction_timeout_ms_max": ("transaction.max.timeout.ms", "15 min"),
     "transactional_id_expiry_ms": ("transactional.id.expiration.ms", "7 days"),
 }
-"""Settings of brokers -> what Kafka's brokers have for it. raftlog does not understand these names."""
+"""Maps broker settings to the name and default of the closest Kafka broker setting.
+
+raftlog does not accept these Kafka names.
+"""

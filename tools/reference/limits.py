@@ -1,4 +1,4 @@
-"""The page of limits. Each figure is that of a constant, named as ``figures.py`` explains."""
+"""Generates the reference page for limits. Each number refers to a constant, as ``figures.py`` explains."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Docstrings and help texts as Markdown that git hosts and the site show alike."""
+"""Converts docstrings and help texts to Markdown that renders the same on git hosts and on the site."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 from tools import manual
 
 FindLink: TypeAlias = Callable[[str], "str | None"]
-"""A name in a docstring -> where the reference explains it."""
+"""A function that returns the reference link for a name in a docstring, or None if there is none."""
 
 _MARKED: Final = re.compile(
     r":\w+:`(?P<name>[^`]+)`|``(?P<code>.+?)``|`(?P<quoted>[^`]+)`|\bdocs/(?P<page>[\w/-]+\.md)"
@@ -22,7 +22,7 @@ _MARKED: Final = re.compile(
 _SECTIONS: Final = {"Args:": "Arguments", "Attributes:": "Attributes", "Raises:": "Raises"}
 _NEXT_NAME: Final = r"\n(?=[\w*]+(?:,\s+[\w*]+)*:\s)"
 _NEXT_ERROR: Final = r"(?<=\.)\s+(?=(?:[A-Z]\w+,\s+)*(?:[A-Z][a-z]+[A-Z]\w+|Busy|Closed)[:.]|As :)"
-"""Several may share a line."""
+"""Matches the start of the next entry in a "Raises:" section, where several entries may share a line."""
 _ITEM: Final = re.compile(r"([\w*, ]+): (.*)", re.DOTALL)
 
 
@@ -31,7 +31,7 @@ def no_link(_name: str) -> None:
 
 
 def inline(text: str, find: FindLink = no_link) -> str:
-    """A text in one line. What Markdown would take for its own signs stays text."""
+    """Convert text to one line of Markdown, escaping the characters that Markdown would treat as syntax."""
 
     def convert(found: re.Match[str]) -> str:
         if name := found["name"]:
@@ -51,7 +51,7 @@ def linked(name: str, link: str | None) -> str:
 
 
 def sentence(text: str) -> str:
-    """With a capital letter, unless it begins with a name, and with a full stop."""
+    """Make ``text`` a sentence: capitalise it unless it starts with an identifier, and add a full stop."""
     first = text[:1].upper() if re.match(r"[a-z]+[ ,:;]", text) else text[:1]
     return first + text[1:] + ("" if text.endswith(".") else ".")
 
@@ -72,7 +72,7 @@ def joined(paragraphs: Iterable[str]) -> str:
 
 
 def prose(docstring: str, find: FindLink = no_link) -> str:
-    """A docstring with Google's sections, lists and literal blocks."""
+    """Convert a docstring to Markdown, including its Google-style sections, lists and literal blocks."""
     return joined(_paragraphs(inspect.cleandoc(docstring), find))
 
 

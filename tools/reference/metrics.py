@@ -1,4 +1,4 @@
-"""The page of metrics, from their catalogue."""
+"""Generates the reference page for metrics from the metric catalogue."""
 
 from __future__ import annotations
 

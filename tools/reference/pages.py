@@ -1,4 +1,4 @@
-"""The pages of the reference, and which files of the manual are not as the source says."""
+"""Assembles the reference pages, and finds the files of the manual that are out of date."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ These pages are written from raftlog's source.
 
 
 def reference() -> dict[str, str]:
-    """File name -> text."""
+    """Return the Markdown of each reference page, by file name."""
     made = {
         "README.md": _CONTENTS,
         **api.pages(),
@@ -59,7 +59,9 @@ def reference() -> dict[str, str]:
 
 
 def stale() -> dict[Path, str | None]:
-    """The files that have to change -> their text; None for one that has to go."""
+    """Return the new text of each file that is out of date. The text is None if the file should be
+    deleted.
+    """
     wanted: dict[Path, str | None] = dict.fromkeys(manual.REFERENCE.glob("*.md"))
     wanted |= {manual.REFERENCE / name: text for name, text in reference().items()}
     for page in manual.hand_written():

@@ -1,4 +1,7 @@
-"""What each Kafka request needs. ``tests/kafka/test_permissions.py`` holds the brokers to it."""
+"""The permissions that each Kafka request requires.
+
+``tests/kafka/test_permissions.py`` checks that the brokers enforce this table.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,10 @@ from raftlog.security.acls import Operation, Resource
 
 
 class Need(NamedTuple):
-    """A permission without which a request is refused.
+    """A permission that a request requires.
 
-    ``is_silent``: there is no error. The resource, or for the cluster the topic, is missing in the answer.
+    If ``is_silent`` is true, a user without the permission gets no error. Instead the response omits the
+    resource, or the topics in the case of a cluster permission.
     """
 
     operation: Operation
@@ -72,10 +76,10 @@ NEEDS: Final[dict[str, tuple[Need, ...]]] = {
     "share_group_heartbeat": (READ_GROUP, DESCRIBE_TOPIC),
     "share_group_describe": (DESCRIBE_GROUP,),
     "share_fetch": (READ_GROUP, READ_TOPIC),
-    "share_acknowledge": (READ_GROUP,),  # and to read the topic, once the member has a session
+    "share_acknowledge": (READ_GROUP,),  # also READ_TOPIC, once the member has a session
     "describe_share_group_offsets": (DESCRIBE_GROUP, DESCRIBE_TOPIC),
     "alter_share_group_offsets": (READ_GROUP, READ_TOPIC),
-    "delete_share_group_offsets": (DELETE_GROUP,),  # and to read the topic, if the group uses it
+    "delete_share_group_offsets": (DELETE_GROUP,),  # also READ_TOPIC, if the group uses the topic
     "describe_quorum": (DESCRIBE_CLUSTER,),
     "describe_cluster": (),
     "describe_producers": (READ_TOPIC,),
@@ -93,4 +97,4 @@ NEEDS: Final[dict[str, tuple[Need, ...]]] = {
     "create_acls": (ALTER_CLUSTER,),
     "delete_acls": (ALTER_CLUSTER,),
 }
-"""Name of a request, as in ``raftlog.kafka.apis`` -> what it needs for the resources that it names."""
+"""Maps each request name in ``raftlog.kafka.apis`` to the permissions needed on the request's resources."""

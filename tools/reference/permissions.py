@@ -1,4 +1,4 @@
-"""The page of permissions."""
+"""Generates the reference page for permissions."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ ALLOWS: Final[dict[Pair, str]] = {
     (Resource.CLUSTER, Operation.ALTER_CONFIGS): "change quotas",
     (Resource.CLUSTER, Operation.IDEMPOTENT_WRITE): "get a producer id, without `write` for any topic",
 }
-"""Permission -> what its user may do."""
+"""Describes what each permission allows a user to do."""
 _BEGINNING: Final = """\
 # Permissions
 

@@ -1,4 +1,4 @@
-"""The page of settings, from their docstrings."""
+"""Generates the reference page for settings from their docstrings."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ MODELS: Final[dict[str, type[Settings]]] = {
     "security": SecurityConfig,
     "serve": TaskQueueConfig,
 }
-"""By their place in the page."""
+"""Maps each placeholder in the page template to the settings class that is documented there."""
 WORKING: Final = (
     "local.retention.bytes",
     "local.retention.ms",
     "errors.deadletterqueue.group.enable",
     "flush.messages",
 )
-"""Settings of topics that are stored as Kafka writes them, and have an effect."""
+"""Topic settings that are stored in Kafka's notation and, unlike the other stored ones, have an effect."""
 _UNITS: Final = {
     "ms": (("day", 86_400_000), ("min", 60_000), ("s", 1000), ("ms", 1)),
     "s": (("s", 1),),
@@ -122,7 +122,7 @@ def page() -> str:
 
 
 def as_text(unit_of_number: str | None, value: object) -> str:
-    """A default as people write it, with its unit."""
+    """Format a default value for readers, with its unit."""
     if value is None:
         return "none"
     if isinstance(value, (str, Path)):
@@ -139,7 +139,7 @@ def as_text(unit_of_number: str | None, value: object) -> str:
 
 
 def kafkas_name(model: type[Settings], name: str) -> str:
-    """How Kafka calls a setting that it has, too."""
+    """Return Kafka's name for a setting that both raftlog and Kafka have."""
     return {ours: theirs for theirs, ours in model.kafka_names.items()}.get(name, name.replace("_", "."))
 
 
@@ -165,7 +165,9 @@ def _entry(name: str, text: str, default: str, kafkas: str) -> str:
 
 
 def _missing() -> Iterator[list[str]]:
-    """Kafka's settings that raftlog does not have, with what errors say about them."""
+    """Yield table rows for the Kafka settings that raftlog does not support, with the explanation for
+    each.
+    """
     names: dict[str, list[str]] = {}
     for refused in (kafka_settings.PRODUCER, kafka_settings.CONSUMER, kafka_settings.BROKER):
         for name, reason in refused.items():

@@ -1,4 +1,4 @@
-"""Finds definitions in raftlog's source without importing it, which for some modules would import Ray."""
+"""Finds definitions by parsing raftlog's source code, because importing some modules would import Ray."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tools.manual import ROOT
 
 
 class Definition(NamedTuple):
-    """A statement that gives a name its meaning."""
+    """A function, class or assignment that defines a name, together with its docstring."""
 
     module: str
     name: str
@@ -22,14 +22,14 @@ class Definition(NamedTuple):
 
 @cache
 def parse(module: str) -> ast.Module | None:
-    """None: it is no module of raftlog."""
+    """Return the syntax tree of a module, or None if it is not a raftlog module."""
     path = ROOT / module.replace(".", "/")
     files = [each for each in (path / "__init__.py", path.with_suffix(".py")) if each.is_file()]
     return ast.parse(files[0].read_text(encoding="utf-8")) if files and module.startswith("raftlog") else None
 
 
 def definitions(module: str, body: list[ast.stmt]) -> Iterator[Definition]:
-    """What a module or class defines, in its order."""
+    """Yield the definitions in the body of a module or class, in source order."""
     for node, below in zip_longest(body, body[1:]):
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
@@ -44,14 +44,14 @@ def definitions(module: str, body: list[ast.stmt]) -> Iterator[Definition]:
 
 @cache
 def _defined(module: str) -> dict[str, Definition]:
-    """The last definition of each name, which comes after its overloads."""
+    """Return a module's definitions by name. The last one wins, so an implementation hides its overloads."""
     tree = parse(module)
     return {each.name: each for each in definitions(module, tree.body if tree else [])}
 
 
 @cache
 def find(module: str, name: str) -> Definition | None:
-    """What a name means in a module, by way of its imports. None: nothing that raftlog defines."""
+    """Resolve a name in a module, following imports. Return None if raftlog does not define it."""
     tree = parse(module)
     if tree is None:
         return None
@@ -68,7 +68,7 @@ def find(module: str, name: str) -> Definition | None:
 
 
 def exported(module: str) -> list[str]:
-    """The names in a module's ``__all__``."""
+    """Return the names in a module's ``__all__``."""
     found = find(module, "__all__")
     assert found is not None
     assert isinstance(found.node, ast.Assign)
@@ -77,7 +77,7 @@ def exported(module: str) -> list[str]:
 
 @cache
 def members(cls: Definition) -> dict[str, Definition]:
-    """The members of a class, and then those that it inherits."""
+    """Return the members of a class by name, followed by its inherited members."""
     assert isinstance(cls.node, ast.ClassDef)
     found: dict[str, Definition] = {}
     for each in definitions(cls.module, cls.node.body):
@@ -97,7 +97,7 @@ def decorators(node: ast.stmt) -> list[str]:
 
 
 def value_of(module: str, value: ast.expr) -> str:
-    """A default as text: for a constant that is a plain number or text, that instead of its name."""
+    """Format a default value, replacing the name of a simple number or string constant with its value."""
     found = find(module, value.id) if isinstance(value, ast.Name) else None
     if found is not None and isinstance(found.node, ast.Assign | ast.AnnAssign) and found.node.value:
         inner = found.node.value

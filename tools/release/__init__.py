@@ -1,7 +1,9 @@
 """The steps of ``make release``. None of them publishes anything.
 
-``__main__`` is the command. ``tagging`` has the first step and the last, and commits the ``figures``.
-``packages`` builds the wheel and the sdist, with the text that ``description`` makes of the README.
-``installs`` tries them in new environments, and ``platforms`` looks for the wheels that other machines need.
-All of them use ``checkout``, and ``earlier`` lists the releases so far.
+- ``__main__`` is the command-line entry point.
+- ``tagging`` has the first and last steps, and commits the benchmark results that ``figures`` checks.
+- ``packages`` builds the wheel and the sdist, with a text that ``description`` derives from the README.
+- ``installs`` tests the packages in fresh environments.
+- ``platforms`` checks that the dependencies have wheels for other platforms.
+- ``checkout`` has shared helpers, and ``earlier`` lists the previous releases.
 """

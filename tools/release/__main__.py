@@ -1,4 +1,4 @@
-"""``python -m tools.release STEP``: one step of ``make release``."""
+"""The ``python -m tools.release STEP`` command, which runs one step of ``make release``."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ def main() -> None:
     steps.add_parser("figures", help="commit what the benchmarks have written")
     steps.add_parser("tag", help="tag the last commit, with a signature if git has a key")
     given = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no Ray stays behind
+    # Handle SIGTERM like Ctrl-C, so that cleanup runs and no Ray processes are left behind.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         repository = repository_of(given.url) if given.url else None
         {

@@ -1,4 +1,4 @@
-"""The repository that is released, and the programs that work on it."""
+"""Helpers for reading the repository that is being released, and for running commands in it."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 DIST: Final = ROOT / "dist"
 UV: Final = (sys.executable, "-m", "uv", "--quiet")
 FOR_DEVELOPERS: Final = ("test", "lint", "docs", "release", "examples", "bench")
-"""Extras. The others are for users."""
+"""The package extras that only developers need. All other extras are for users."""
 
 
 class Refused(Exception):
-    """A step has failed, and the message says all about it."""
+    """A release step has failed. The message explains why, so no traceback is printed."""
 
 
 def project() -> dict[str, Any]:
-    """The table of that name in pyproject.toml."""
+    """Return the ``[project]`` table of pyproject.toml."""
     return dict(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"])
 
 
@@ -33,7 +33,7 @@ def version() -> str:
 
 
 def changes() -> str:
-    """What the changelog says of this version."""
+    """Return the changelog's section for the current version."""
     pattern = rf"(?ms)^## {re.escape(version())}$(.*?)(?=^## |\Z)"
     if found := re.search(pattern, (ROOT / "CHANGELOG.md").read_text()):
         return found[1]
@@ -41,13 +41,13 @@ def changes() -> str:
 
 
 def pythons() -> list[str]:
-    """The versions of Python that the package declares."""
+    """Return the Python versions that the package's classifiers declare."""
     last_words = (each.rpartition(" :: ")[2] for each in project()["classifiers"])
     return [each for each in last_words if each.startswith("3.")]
 
 
 def run(*command: str | Path, given: str | None = None, cwd: Path = ROOT) -> str:
-    """Return what a command prints. Raises Refused if it fails."""
+    """Run a command and return its standard output. Raise Refused if it fails."""
     done = subprocess.run(command, cwd=cwd, input=given, capture_output=True, text=True, check=False)
     if done.returncode:
         raise Refused(f"`{shlex.join(map(str, command))}` has failed:\n{done.stdout}{done.stderr}")
@@ -55,7 +55,7 @@ def run(*command: str | Path, given: str | None = None, cwd: Path = ROOT) -> str
 
 
 def export(folder: Path) -> None:
-    """Put the files of the last commit there. Whatever else lies in the checkout gets into no package."""
+    """Extract the files of the last commit into ``folder``, so that uncommitted files are never packaged."""
     packed = subprocess.run(["git", "archive", "HEAD"], cwd=ROOT, capture_output=True, check=True).stdout
     with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
         archive.extractall(folder, filter="data")

@@ -1,4 +1,4 @@
-"""The README as a package index shows it. There, a link to a file of the repository leads nowhere."""
+"""Adapts the README for a package index, where relative links to files in the repository do not work."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _WITHOUT_URL: Final = "\nThe pages that are named above are in the source distri
 
 
 def repository_of(url: str) -> str:
-    """The address of a repository's page, from the one that a user has given.
+    """Validate and normalise the URL of the repository's web page.
 
     Raises:
-        Refused: it is none, or has a login.
+        Refused: The URL is not an HTTPS URL of a repository, or it contains credentials.
     """
     page = url.removesuffix("/").removesuffix(".git")
     if not _URL.fullmatch(page):
@@ -25,8 +25,11 @@ def repository_of(url: str) -> str:
 
 
 def described(readme: str, repository: str | None, tag: str) -> str:
-    """With a repository, links lead to its files at the tag, by the paths that GitHub has for them. Without
-    one, they become text, and pictures are left out."""
+    """Return the README with its relative links rewritten.
+
+    If ``repository`` is given, links point to its files at ``tag``, using GitHub's URL layout. Otherwise
+    links become plain text and images are removed.
+    """
 
     def replaced(link: re.Match[str]) -> str:
         image, text, path = link["image"], link["text"], link["path"]

@@ -1,4 +1,4 @@
-"""What the benchmarks write into the repository."""
+"""Lists and checks the files that the benchmarks write into the repository."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ _FIGURE: Final = re.compile(r"\| \d")
 
 
 def lacking() -> list[str]:
-    """Tables that have fewer figures than in the last commit. Benchmarks leave out what does not start."""
+    """Return the benchmark tables that contain fewer numbers than they did in the last commit.
+
+    This can happen because benchmarks skip any system that fails to start.
+    """
     found = []
     for page in PAGES:
         before, now = _counted(run("git", "show", f"HEAD:{page}")), _counted((ROOT / page).read_text())

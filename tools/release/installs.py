@@ -1,8 +1,8 @@
-"""Installs raftlog into new environments as users do, and runs programs there on a Ray of their own.
+"""Installs raftlog into fresh environments as a user would, and runs programs there on a private Ray cluster.
 
-A row of the matrix is a Python, the oldest or newest Ray with a wheel for it, and a source. It runs the
-README's program, and one that was written for 0.1.0. The last row installs the release before this one, and
-upgrades its cluster by the commands in the changelog.
+Each row of the test matrix combines a Python version, the oldest or newest Ray that has a wheel for it, and
+an installation source. A row runs the README's example program and a program that was written for 0.1.0. The
+last row installs the previous release, and upgrades its cluster with the commands in the changelog.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def rows() -> list[str]:
 
 
 def check_needs() -> None:
-    """Refuse if this machine or this clone could not try all rows, or would skip tests of upgrades."""
+    """Raise Refused if this machine or clone cannot run the whole test matrix and all upgrade tests."""
     _check_no_ray()
     _upgrade_commands()
     for python in pythons():
@@ -61,7 +61,7 @@ def check_needs() -> None:
 
 
 def try_rows(patterns: Sequence[str]) -> None:
-    """Try the rows that match a pattern, or all; each one also if others have failed."""
+    """Run the matrix rows that match any pattern, or all rows if none is given. Continue after failures."""
     for pattern in patterns:
         if not fnmatch.filter(rows(), pattern):
             raise Refused(f"no row matches {pattern!r}; these are {', '.join(rows())}")
@@ -90,7 +90,8 @@ def _try(python: str, age: str, source: str) -> str:
     ray = _ray_for(python, age)
     commit = run("git", "rev-parse", f"{LAST_RELEASE}^{{commit}}" if source == "upgrade" else "HEAD")
     given = {"wheel": str(wheel()), "sdist": str(sdist())}.get(source, f"git+{ROOT.as_uri()}@{commit}")
-    with tempfile.TemporaryDirectory(prefix="rl-", ignore_cleanup_errors=True) as name:  # short, for sockets
+    # The prefix is short because the length of Unix socket paths is limited.
+    with tempfile.TemporaryDirectory(prefix="rl-", ignore_cleanup_errors=True) as name:
         user = _User(Path(name), python, given, ray)
         if source == "upgrade":
             _upgrade(user)
@@ -110,7 +111,7 @@ def _upgrade_commands() -> list[str]:
 
 
 def _upgrade(user: _User) -> None:
-    """A program of that release writes before, and one of this release reads afterwards."""
+    """Write with the previous release, upgrade its cluster, and read the data back with this release."""
     export(user.folder / "clone")
     with user.process(["python", "-c", _HEAD]) as head:
         assert head.stdout is not None
@@ -124,7 +125,9 @@ def _upgrade(user: _User) -> None:
 
 
 class _User:
-    """Somebody with an empty home, and a new environment into which raftlog is installed."""
+    """A simulated user with an empty home directory, and a fresh virtual environment that contains
+    raftlog.
+    """
 
     def __init__(self, folder: Path, python: str, raftlog: str, ray: str) -> None:
         self.folder = folder
@@ -140,7 +143,7 @@ class _User:
 
     @contextlib.contextmanager
     def process(self, command: Sequence[str | Path]) -> Iterator[subprocess.Popen[str]]:
-        """Run a command. At the end of the block it is killed, with all that it has started."""
+        """Start a command, and kill its whole process group when the block ends."""
         with (
             (self.folder / "errors.txt").open("a") as errors,
             subprocess.Popen(
@@ -161,7 +164,7 @@ class _User:
                     os.killpg(process.pid, signal.SIGKILL)
 
     def expect(self, command: Sequence[str | Path], *texts: str) -> None:
-        """The command has to succeed, and to print these."""
+        """Run a command, and raise Refused unless it succeeds and prints all of ``texts``."""
         with self.process(command) as process:
             try:
                 printed = process.communicate(timeout=_PATIENCE_S)[0]
@@ -172,14 +175,14 @@ class _User:
 
 
 def _ray_for_itself(home: Path) -> dict[str, str]:
-    """The environment of the tests' Ray, which asks and tells nobody outside this machine."""
+    """Return the environment variables with which the tests keep Ray from contacting other machines."""
     sys.path.append(str(ROOT / "tests" / "ray"))
     nodes = importlib.import_module("ray_nodes")
     return dict(nodes.keep_to_itself(home) | nodes.PATIENT | nodes.SECRET | nodes.LOOPBACK)
 
 
 def _ray_for(python: str, age: str) -> str:
-    """The oldest or newest Ray that raftlog allows and that has a wheel for this Python, as "ray==2.54.0"."""
+    """Return the oldest or newest supported Ray that has a wheel for this Python, such as "ray==2.54.0"."""
     allowed = next(each for each in project()["dependencies"] if re.match(r"ray\b", each))
     choice = (f"--python-version={python}", f"--resolution={_RESOLUTIONS[age]}", "--only-binary=ray")
     return run(
@@ -188,7 +191,10 @@ def _ray_for(python: str, age: str) -> str:
 
 
 def _interpreter(python: str) -> str:
-    """One that the machine has, or else one from conda-forge, which is kept."""
+    """Return the path of an interpreter for this Python version.
+
+    If the machine has none, install one from conda-forge and keep it for later runs.
+    """
     kept = _PYTHONS / python / "bin" / "python"
     if not kept.exists():
         with contextlib.suppress(Refused):

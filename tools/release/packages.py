@@ -14,7 +14,7 @@ from tools.release.checkout import DIST, UV, Refused, export, run, version
 from tools.release.description import described
 
 _NOT_SHIPPED: Final = {".gitignore", "actors"}
-"""The second is a symbolic link."""
+"""Tracked files that are not included in the sdist. ``actors`` is a symbolic link."""
 
 
 def wheel() -> Path:
@@ -26,7 +26,7 @@ def sdist() -> Path:
 
 
 def build(repository: str | None) -> None:
-    """Write both to ``dist``, if they are right. The wheel is built from the sdist."""
+    """Build the sdist and, from it, the wheel. Copy both to ``dist`` if they pass the checks."""
     for each in (wheel(), sdist()):
         each.unlink(missing_ok=True)
     with tempfile.TemporaryDirectory(prefix="raftlog-release-") as name:
@@ -45,7 +45,7 @@ def build(repository: str | None) -> None:
 
 
 def _describe(source: Path, repository: str | None) -> None:
-    """Give the packages a description of their own. The README stays as it is, for its tests."""
+    """Write the package description to its own file. The README stays unchanged, because tests check it."""
     tag = f"v{version()}"
     (source / "DESCRIPTION.md").write_text(described((source / "README.md").read_text(), repository, tag))
     settings = source / "pyproject.toml"
@@ -61,7 +61,10 @@ Changelog = "{repository}/blob/{tag}/CHANGELOG.md"
 
 
 def _check_files(wheel: Path, sdist: Path) -> None:
-    """The sdist has the whole repository, for tests read all parts of it. The wheel has the whole package."""
+    """Check that the wheel contains the whole package, and that the sdist contains the whole repository.
+
+    The sdist needs every file because the tests read from all parts of the repository.
+    """
     committed = set(run("git", "ls-tree", "-r", "-z", "--name-only", "HEAD").split("\0")) - {
         "",
         *_NOT_SHIPPED,

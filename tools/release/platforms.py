@@ -1,4 +1,6 @@
-"""Shows that all dependencies have wheels for machines on which the tests do not run."""
+"""Checks that all dependencies have wheels for the supported platforms, including those that are not
+tested.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +10,12 @@ from typing import Final
 from tools.release.checkout import FOR_DEVELOPERS, UV, project, pythons, run
 
 PLATFORMS: Final = ("x86_64-manylinux_2_28", "aarch64-manylinux_2_28", "aarch64-apple-darwin")
-"""As uv calls them. Ray has had no wheels for Macs with Intel's processors since 2.50."""
+"""The supported platforms, in uv's notation. Ray has had no wheels for Intel Macs since 2.50."""
 MACOS: Final = "14.0"
 
 
 def resolve() -> None:
-    """For each platform and Python, with all extras for users."""
+    """Resolve the dependencies and all user extras from wheels only, for each platform and Python version."""
     os.environ["MACOSX_DEPLOYMENT_TARGET"] = MACOS
     extras = [f"--extra={each}" for each in project()["optional-dependencies"] if each not in FOR_DEVELOPERS]
     resolving = (*UV, "pip", "compile", "pyproject.toml", *extras, "--only-binary=:all:", "--no-header")

@@ -1,4 +1,4 @@
-"""The first step of a release, and the last ones. They see to it that the tag is on what was tested."""
+"""The first and last steps of a release. Together they ensure that the tested commit is the one tagged."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tools.release.packages import sdist, wheel
 
 
 def begin() -> None:
-    """Refuse at once what would otherwise come to light after hours of tests, and note the commit."""
+    """Check for problems that would otherwise surface only after hours of tests, and record the commit."""
     tags = run("git", "tag", "--list", "v[0-9]*").split()
     if f"v{version()}" in tags or version() in RELEASES:
         raise Refused(f"{version()} is released already: raise the version in pyproject.toml")
@@ -21,14 +21,14 @@ def begin() -> None:
     changes()
     _check_clean()
     run("git", "var", "GIT_COMMITTER_IDENT")
-    if _has_key():  # git may say that it cannot sign, and succeed
+    if _has_key():  # check a trial signature, because git can fail to sign and still exit with status 0
         trial = run("git", "commit-tree", "--gpg-sign", "-m", "Try the key", "HEAD^{tree}")
         _check_signed(trial)
     _note_commit()
 
 
 def commit_figures() -> None:
-    """Commit what the benchmarks have written, so that packages and tag have it."""
+    """Commit the benchmark results, so that the packages and the tag include them."""
     _check_commit()
     _check_clean(but=figures.PATHS)
     if lacking := figures.lacking():
@@ -40,7 +40,7 @@ def commit_figures() -> None:
 
 
 def tag() -> None:
-    """Tag the last commit, and say how to publish it."""
+    """Tag the last commit, and print the commands that would publish the release."""
     _check_commit()
     _check_clean()
     packages = wheel(), sdist()
@@ -76,7 +76,7 @@ def _check_signed(name: str) -> None:
 
 
 def _note() -> Path:
-    """The file that names the commit which is being released."""
+    """Return the path of the file that records which commit is being released."""
     return ROOT / run("git", "rev-parse", "--git-path", "RAFTLOG_RELEASE")
 
 
