@@ -77,7 +77,9 @@ class Model:
         If a replica is killed and the task restarts, the same word numbers are written again, and the page
         overwrites those words.
         """
-        words = f"You ask: {text} That takes some time to answer, so here is a word after another.".split()
+        words = (
+            f"You ask: {text} That takes some time to answer, so here it comes one word at a time.".split()
+        )
         for number, word in enumerate(words):
             self.producer.send(WORDS, [number, word], key=conversation.encode())
             time.sleep(PAUSE_S)
@@ -132,9 +134,9 @@ class Site:
 
 def main() -> None:
     """Start the cluster and the deployments, and serve requests for ``--seconds``."""
-    parser = argparse.ArgumentParser(description="Answers that outlive a reload.")
+    parser = argparse.ArgumentParser(description="Stream answers that survive a page reload.")
     parser.add_argument("--port", type=int, default=8000)
-    parser.add_argument("--seconds", type=float, default=3600.0, help="how long")
+    parser.add_argument("--seconds", type=float, default=3600.0, help="how long to serve requests")
     options = parser.parse_args()
     start_ray()
     with tempfile.TemporaryDirectory(prefix="raftlog-answers-") as folder:

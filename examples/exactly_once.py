@@ -194,7 +194,7 @@ def wait_for_group(log: Log, group: str, reached: Callable[[GroupDescription], b
             if now != seen:
                 seen, deadline = now, time.monotonic() + SETTLE_S
         time.sleep(LOOK_S)
-    raise TimeoutError(f"group {group!r} stands still at {seen}")
+    raise TimeoutError(f"group {group!r} has made no progress since {seen}")
 
 
 def is_done(group: GroupDescription) -> bool:
@@ -316,7 +316,7 @@ def read_all(log: Log, topic: str) -> Iterator[Record]:
 
 def print_table(console: Console, verdicts: Sequence[Verdict]) -> None:
     """Print a table that compares the three delivery modes."""
-    table = Table(title="flights enriched, as they came out", title_justify="left")
+    table = Table(title="enriched flights by delivery mode", title_justify="left")
     table.add_column("semantics")
     for column in ("killed", "came out", "lost", "expected", "duplicated", "expected"):
         table.add_column(column, justify="right")
@@ -366,17 +366,22 @@ def run(data_dir: Path, flights: int | None, seconds: float, deaths: int, consol
         return Verdict(semantics, deaths, tally, lost, repeated)
 
     none = Counter[int]()
-    console.print(f"exactly once: {len(records):,} flights in {seconds:.0f} s, and killers at large")
+    console.print(
+        f"exactly once: sending {len(records):,} flights over {seconds:.0f} s while killing processes "
+        "at random"
+    )
     killed = exactly_once(log, records, enrich, seconds, console.print)
     verdicts = [verdict("exactly-once", killed.total(), none, none)]
     verdicts[0].others += [f"no {kind} was killed" for kind in sorted({*Chaos.ROUND}) if not killed[kind]]
     for semantics in modes:
-        console.print(f"{semantics.replace('-', ' ')}: {deaths} workers die with {BATCH} flights in hand")
+        console.print(
+            f"{semantics.replace('-', ' ')}: {deaths} workers will each die while holding {BATCH} flights"
+        )
         died, in_hand = by_hand(log, semantics, enrich, deaths)
         most = semantics == "at-most-once"
         verdicts.append(verdict(semantics, died, in_hand if most else none, none if most else in_hand))
         if died != deaths:
-            verdicts[-1].others.append(f"{died} workers died, not {deaths}")
+            verdicts[-1].others.append(f"expected {deaths} workers to die, but {died} did")
     log.close()
     raftlog.shutdown(CLUSTER, force=True)
     return report(verdicts, len(records), console)
@@ -384,10 +389,22 @@ def run(data_dir: Path, flights: int | None, seconds: float, deaths: int, consol
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Parse the command line, run the example, and return the exit code."""
-    parser = argparse.ArgumentParser(description="Three delivery semantics side by side, under fire.")
-    parser.add_argument("--flights", type=int, metavar="N", help="only the first N flights (all: 336,776)")
-    parser.add_argument("--seconds", type=float, default=60.0, metavar="S", help="of random kills (60)")
-    parser.add_argument("--deaths", type=int, default=12, metavar="D", help="in each of the other modes (12)")
+    parser = argparse.ArgumentParser(
+        description="Compare the three delivery semantics while processes are killed."
+    )
+    parser.add_argument(
+        "--flights", type=int, metavar="N", help="use only the first N flights (default: all 336,776)"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=60.0, metavar="S", help="duration of the random kills (default: 60)"
+    )
+    parser.add_argument(
+        "--deaths",
+        type=int,
+        default=12,
+        metavar="D",
+        help="worker deaths in the at-most-once and at-least-once modes (default: 12 each)",
+    )
     options = parser.parse_args(arguments)
     out = sys.stdout
     console = Console(file=out, highlight=False, width=None if out.isatty() else 110)

@@ -154,7 +154,7 @@ def wait_until(condition: Callable[[], bool], what: str, timeout: float = RECOVE
     deadline = time.monotonic() + timeout
     while not condition():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"not within {timeout:.0f} s: {what}")
+            raise TimeoutError(f"timed out after {timeout:.0f} s waiting until {what}")
         time.sleep(0.005)
 
 
@@ -277,7 +277,9 @@ def prove_earlier_run(log: Log, receipt: Path, records: Sequence[Sent], console:
     found.
     """
     if TOPIC not in log.topics():
-        return [f"{receipt} tells of an earlier run, but its topic is gone"] if receipt.exists() else []
+        return (
+            [f"{receipt} records an earlier run, but that run's topic is missing"] if receipt.exists() else []
+        )
     if receipt.exists():
         places = [Place(*place) for place in json.loads(receipt.read_text())]
         accounts = check_records(records, places, read_back(log))
@@ -288,7 +290,7 @@ def prove_earlier_run(log: Log, receipt: Path, records: Sequence[Sent], console:
         problems = [f"from the run before: {problem}" for problem in accounts.problems]
         receipt.unlink()
     else:
-        console.print("the run before did not end: its flights are dropped")
+        console.print("the previous run did not finish, so its flights are discarded")
         problems = []
     log.delete_topic(TOPIC)
     return problems
@@ -389,12 +391,16 @@ def start_ray() -> None:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Parse the command line, run the demo, and return the exit code."""
     parser = argparse.ArgumentParser(
-        description="Flights through a replicated topic, with a leader killed half way."
+        description="Send flights through a replicated topic, and kill a leader halfway through."
     )
     parser.add_argument(
-        "--data-dir", type=Path, help="keep the log there; what an earlier run left is checked first"
+        "--data-dir",
+        type=Path,
+        help="keep the log in this directory, and first verify any data left by an earlier run",
     )
-    parser.add_argument("--flights", type=int, metavar="N", help="only the first N flights (all: 336,776)")
+    parser.add_argument(
+        "--flights", type=int, metavar="N", help="use only the first N flights (default: all 336,776)"
+    )
     options = parser.parse_args(arguments)
     console = Console(highlight=False, width=None if sys.stdout.isatty() else 110)
     try:

@@ -145,11 +145,13 @@ def check_records(
         except (msgspec.DecodeError, IndexError):
             expected = None
         if expected is None:
-            accounts.problems.append(f"{_where(record)} is no flight that was sent: {record.value!r:.80}")
+            accounts.problems.append(
+                f"{_where(record)} is not one of the flights that were sent: {record.value!r:.80}"
+            )
             continue
         seen[row] += 1
         if (record.key, record.value, record.timestamp_ms) != expected:
-            accounts.problems.append(f"{_where(record)}: flight {row} is not as it was sent")
+            accounts.problems.append(f"{_where(record)}: flight {row} differs from what was sent")
         elif acknowledged is not None and acknowledged[row] not in (None, (record.partition, record.offset)):
             accounts.problems.append(
                 f"{_where(record)}: flight {row} was acknowledged at {acknowledged[row]}"
@@ -163,7 +165,7 @@ def check_records(
     for row, times in seen.items():
         if times > 1:
             accounts.duplicated += times - 1
-            accounts.problems.append(f"flight {row} is there {times} times")
+            accounts.problems.append(f"flight {row} appears {times} times")
     return accounts
 
 

@@ -122,11 +122,11 @@ def compare(
         except msgspec.DecodeError:
             row = -1
         if not 0 <= row < len(expected):
-            tally.problems.append(f"{where} is no flight: {record.value!r:.80}")
+            tally.problems.append(f"{where} is not a valid flight: {record.value!r:.80}")
             continue
         seen[row] += 1
         if (record.key, record.value) != (keys[row], expected[row]):
-            tally.problems.append(f"{where}: flight {row} is not as pandas has it")
+            tally.problems.append(f"{where}: flight {row} differs from the pandas result")
         if in_order and record.key is not None:
             if row < last.get(record.partition, -1):
                 tally.problems.append(f"{where}: flight {row} comes after {last[record.partition]}")
@@ -163,12 +163,12 @@ class Verdict:
         problems = [*self.others, *self.tally.problems]
         for what, found, expected in (
             ("lost", self.tally.lost, self.expected_lost),
-            ("there again", self.tally.repeated, self.expected_repeated),
+            ("duplicated", self.tally.repeated, self.expected_repeated),
         ):
             for row in sorted((found - expected).keys()):
                 problems.append(f"flight {row} is {what}, and no crash explains it")
             for row in sorted((expected - found).keys()):
-                problems.append(f"flight {row} is not {what}, although a crash had it in hand")
+                problems.append(f"flight {row} is not {what}, although a worker crashed while holding it")
         return [f"{self.semantics}: {problem}" for problem in problems]
 
     def summary(self) -> str:

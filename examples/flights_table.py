@@ -166,7 +166,7 @@ class Chaos:
             if now > seen:
                 seen, deadline = now, time.monotonic() + PATIENCE_S
             if time.monotonic() > deadline:
-                raise TimeoutError(f"{now} records are in the table, and no more for {PATIENCE_S:.0f} s")
+                raise TimeoutError(f"the table has been stuck at {now} records for {PATIENCE_S:.0f} s")
             if code := self._pipeline.poll():
                 raise subprocess.CalledProcessError(code, self._command)
             time.sleep(0.1)
@@ -177,7 +177,7 @@ class Chaos:
             deadline = time.monotonic() + PATIENCE_S
             while (self._folder / "die").exists() and self._pipeline.poll() is None:
                 if time.monotonic() > deadline:
-                    raise TimeoutError("no worker was there to be killed")
+                    raise TimeoutError("timed out waiting for a worker to kill")
                 time.sleep(0.01)
         elif kind == "pipeline":
             self.stop()
@@ -197,7 +197,7 @@ class Chaos:
             if all(each.state == "alive" for each in brokers):
                 return [each.id for each in brokers]
             time.sleep(0.1)
-        raise TimeoutError("a broker does not come back")
+        raise TimeoutError("timed out waiting for a killed broker to restart")
 
 
 # -- verification
@@ -219,7 +219,9 @@ def problems_of(rows: pa.Table, flights: pd.DataFrame, repeat: int) -> list[str]
     expected = repeat * len(flights)
     records = rows.select(["partition", "offset"]).group_by(["partition", "offset"]).aggregate([])
     if (len(rows), len(records)) != (expected, expected):
-        found.append(f"{len(rows):,} rows of {len(records):,} records instead of {expected:,}")
+        found.append(
+            f"expected {expected:,} rows, found {len(rows):,} from {len(records):,} distinct records"
+        )
     sums: Any = rows.group_by("carrier").aggregate(
         [
             ("offset", "count"),
@@ -268,7 +270,7 @@ def demonstrate(folder: Path, repeat: int, kills: int, console: Console) -> int:
     found = problems_of(table.scan().to_arrow(), flights, repeat)
     for problem in found:
         console.print(problem, style="red")
-    deaths = ", ".join(f"{count} times a {kind}" for kind, count in chaos.killed.items())
+    deaths = ", ".join(f"{count} x {kind}" for kind, count in chaos.killed.items())
     console.print(f"killed: {deaths or 'nobody'}; the table has {len(table.metadata.snapshots)} snapshots")
     if not found:
         console.print(f"{records:,} flights are in the table, each once: all sums are right")
@@ -277,8 +279,12 @@ def demonstrate(folder: Path, repeat: int, kills: int, console: Console) -> int:
 
 def main() -> int:
     """Parse the command line, run the example, and return the exit code."""
-    parser = argparse.ArgumentParser(description="Flights into an Iceberg table, while everything is killed.")
-    parser.add_argument("--repeat", type=int, default=6, help="how often each of the 336,776 flights is sent")
+    parser = argparse.ArgumentParser(
+        description="Stream flights into an Iceberg table while processes are killed."
+    )
+    parser.add_argument(
+        "--repeat", type=int, default=6, help="how many times to send each of the 336,776 flights"
+    )
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--pipeline", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--address", help=argparse.SUPPRESS)

@@ -98,14 +98,14 @@ def demonstrate(log: Log, workers: int, console: Console) -> int:
     right = all(np.array_equal(found, draw(tile)) for tile, found in zip(tiles, drawn, strict=True))
     console.print(
         f"{len(drawn)} tiles by {workers} workers in {seconds:.1f} s, one of them killed: "
-        f"{'each point is right' if right else 'not as they should be'}"
+        f"{'each point is right' if right else 'some points are wrong'}"
     )
     return 0 if right else 1
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Parse the command line, run the example, and return the exit code."""
-    parser = argparse.ArgumentParser(description="A picture, drawn by the workers of a queue.")
+    parser = argparse.ArgumentParser(description="Draw the Mandelbrot set with the workers of a queue.")
     parser.add_argument("--workers", type=int, default=3, metavar="N")
     options = parser.parse_args(arguments)
     console = Console(highlight=False, width=None if sys.stdout.isatty() else 110)

@@ -107,15 +107,15 @@ def demonstrate(log: Log, directory: Path, flights: int | None, console: Console
     tally = read_back(log, records, enriched_by_pandas(table))
     problems = list(tally.problems)
     if processed != [len(records), 0]:
-        problems.append(f"the runs processed {processed} records, not {len(records)} and none")
+        problems.append(f"the two runs processed {processed} records, expected {len(records)} and 0")
     if not death.exists():
         problems.append("no worker was killed")
     for problem in problems[:PROBLEMS_SHOWN]:
         console.print(problem, style="red", markup=False)
     lost, repeated = tally.lost.total(), tally.repeated.total()
     console.print(
-        f"{tally.records:,} records came out: {lost} lost, {repeated} duplicated, {len(tally.problems)} not "
-        "as pandas has them; 1 worker killed"
+        f"{tally.records:,} records came out: {lost} lost, {repeated} duplicated, {len(tally.problems)} "
+        "different from pandas; 1 worker killed"
     )
     return 1 if problems or lost or repeated else 0
 
@@ -123,7 +123,9 @@ def demonstrate(log: Log, directory: Path, flights: int | None, console: Console
 def main(arguments: Sequence[str] | None = None) -> int:
     """Parse the command line, run the example, and return the exit code."""
     parser = argparse.ArgumentParser(description="An exactly-once Ray Data pipeline from topic to topic.")
-    parser.add_argument("--flights", type=int, metavar="N", help="only the first N flights (all: 336,776)")
+    parser.add_argument(
+        "--flights", type=int, metavar="N", help="use only the first N flights (default: all 336,776)"
+    )
     options = parser.parse_args(arguments)
     console = Console(highlight=False, width=None if sys.stdout.isatty() else 110)
     start_ray()

@@ -112,8 +112,8 @@ def demonstrate(log: Log, actors: int, episodes: int, console: Console) -> int:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Parse the command line, run the example, and return the exit code."""
-    parser = argparse.ArgumentParser(description="Tensors from actors to a learner, through a topic.")
-    parser.add_argument("--episodes", type=int, default=200, metavar="N", help="of each actor")
+    parser = argparse.ArgumentParser(description="Send tensors from actors to a learner through a topic.")
+    parser.add_argument("--episodes", type=int, default=200, metavar="N", help="number of episodes per actor")
     parser.add_argument("--actors", type=int, default=2, metavar="N")
     options = parser.parse_args(arguments)
     console = Console(highlight=False, width=None if sys.stdout.isatty() else 110)

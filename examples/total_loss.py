@@ -112,7 +112,7 @@ def wait_for(count: Callable[[], int], wanted: int, what: str) -> None:
         if now != seen:
             seen, deadline = now, time.monotonic() + PATIENCE_S
         if time.monotonic() > deadline:
-            raise TimeoutError(f"{seen} of {wanted} {what}, and no more for {PATIENCE_S:.0f} s")
+            raise TimeoutError(f"stuck at {seen} of {wanted} {what} for {PATIENCE_S:.0f} s")
         time.sleep(0.5)
 
 
@@ -152,7 +152,7 @@ def wait_until_saved(log: Log) -> None:
         if min(unsaved_s, default=math.inf) + 1 < time.monotonic() - began:
             return
         if time.monotonic() > deadline:
-            raise TimeoutError(f"the archive has nothing new for {PATIENCE_S:.0f} s")
+            raise TimeoutError(f"the archive has not been updated for {PATIENCE_S:.0f} s")
         time.sleep(0.2)
 
 
@@ -172,9 +172,11 @@ def check(log: Log, count: int) -> list[str]:
         expected[made.creditor] += made.amount
     problems = []
     if numbers != Counter(range(count)):
-        problems.append(f"of {count} transfers there are {len(numbers)}, {numbers.total()} with duplicates")
+        problems.append(
+            f"expected {count} transfers, found {len(numbers)} ({numbers.total()} including duplicates)"
+        )
     if wrong := [number for number in range(count) if booked[number] != 2]:
-        problems.append(f"{len(wrong)} transfers were not booked twice, such as {wrong[0]}")
+        problems.append(f"{len(wrong)} transfers do not have exactly two bookings, such as {wrong[0]}")
     if wrong := [account for account in range(ACCOUNTS) if balances[account] != expected[account]]:
         problems.append(f"{len(wrong)} accounts have wrong balances, such as {wrong[0]}")
     return problems
@@ -197,9 +199,12 @@ def run(folder: Path, archive: str, count: int, losses: int, console: Console) -
         began, brokers = time.monotonic(), 5 - brokers
         log = start(brokers, folder / "disks", archive)
         there, seconds = len(read_all(log, TRANSFERS)), time.monotonic() - began
-        console.print(f"after {seconds:.1f} s {brokers} brokers go on; the archive had {there:,} transfers")
+        console.print(
+            f"after {seconds:.1f} s, {brokers} brokers have restored from the archive, which had "
+            f"{there:,} transfers"
+        )
         if there < saved:
-            problems.append(f"{saved:,} transfers had been in the archive")
+            problems.append(f"expected at least {saved:,} transfers to be restored from the archive")
     with log.process(TRANSFERS, BOOKINGS, "bookkeepers", book, workers=WORKERS):
         send(log, count)
         wait_for(lambda: len(read_all(log, BOOKINGS)), 2 * count, "bookings")
@@ -215,10 +220,20 @@ def run(folder: Path, archive: str, count: int, losses: int, console: Console) -
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Parse the command line, run the example, and return the exit code."""
-    parser = argparse.ArgumentParser(description="Every process and every disk is lost half way.")
-    parser.add_argument("--transfers", type=int, default=20_000, metavar="N", help="how many (20,000)")
-    parser.add_argument("--losses", type=int, default=1, metavar="N", help="how often all is lost (once)")
-    parser.add_argument("--archive", metavar="URL", help="an empty folder in a store (one on this machine)")
+    parser = argparse.ArgumentParser(
+        description="Lose every process and disk halfway through, and restore from the archive."
+    )
+    parser.add_argument(
+        "--transfers", type=int, default=20_000, metavar="N", help="number of transfers (default: 20,000)"
+    )
+    parser.add_argument(
+        "--losses", type=int, default=1, metavar="N", help="how many times everything is lost (default: 1)"
+    )
+    parser.add_argument(
+        "--archive",
+        metavar="URL",
+        help="an empty folder in an object store (default: a temporary local folder)",
+    )
     options = parser.parse_args(arguments)
     console = Console(highlight=False, width=None if sys.stdout.isatty() else 110)
     try:

@@ -69,7 +69,7 @@ class TaskQueue(TaskProcessorAdapter):
         super().__init__(*args, **kwargs)  # type: ignore[no-untyped-call]
         retries = config.max_retries
         if retries is not None and not 0 <= retries <= RETRIES_MAX:
-            raise ConfigError(f"max_retries={retries} is neither None nor from 0 to {RETRIES_MAX}")
+            raise ConfigError(f"max_retries must be None or from 0 to {RETRIES_MAX}, got {retries}")
         for name in (config.queue_name, config.failed_task_queue_name, config.unprocessable_task_queue_name):
             if name is not None:
                 validate_topic_name(name)
@@ -184,7 +184,9 @@ class TaskQueue(TaskProcessorAdapter):
         delay = _delay(options.pop("countdown", None), options.pop("eta", None))
         priority, task_id = options.pop("priority", None) or 0, options.pop("task_id", None)
         if options:
-            raise TypeError(f"tasks of raftlog have no option {', '.join(map(repr, sorted(options)))}")
+            raise TypeError(
+                f"raftlog tasks do not support the option {', '.join(map(repr, sorted(options)))}"
+            )
         if priority and self._settings.order != "priority":
             raise ConfigError(f'priority={priority!r} needs "order": "priority" in adapter_config')
         headers = [(TASK_HEADER, task_name.encode())]
@@ -308,7 +310,7 @@ def _delay(countdown: float | None, eta: datetime | None) -> float:
     if eta is None:
         return countdown or 0.0
     if not isinstance(eta, datetime):
-        raise TypeError(f"eta is a datetime, not {type(eta).__name__}")
+        raise TypeError(f"eta must be a datetime, got {type(eta).__name__}")
     # Naive datetimes are UTC, as in Celery.
     moment = eta if eta.tzinfo is not None else eta.replace(tzinfo=UTC)
     return max(moment.timestamp() - time.time(), 0.0)

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from raftlog import Log
 
 if "policy_kwargs" not in getattr(AutoscalingPolicy, "model_fields", ()):
-    raise ConfigError("raftlog.serve.Backlog needs Ray 2.55 or newer: before, policies had no arguments")
+    raise ConfigError(
+        "raftlog.serve.Backlog needs Ray 2.55 or newer, because older versions cannot pass arguments to "
+        "policies"
+    )
 
 ASK_S: Final = 2.0
 
@@ -67,7 +70,7 @@ class Backlog:
             self._thread.start()
         if self._tasks is None:
             return ctx.target_num_replicas, {}
-        assert ctx.config is not None, "Serve scales a deployment that has an autoscaling_config"
+        assert ctx.config is not None, "an autoscaled deployment must have an autoscaling_config"
         work = self._tasks + ctx.total_num_requests
         return work / ctx.config.get_target_ongoing_requests(), {}
 
@@ -88,6 +91,8 @@ class Backlog:
         except (RaftlogError, TypeError) as error:
             if not self._is_silent:
                 logging.getLogger("raftlog.serve").warning(
-                    "the number of replicas stays, because %r cannot be counted: %s", self._queue, error
+                    "keeping the current number of replicas, because the tasks in %r cannot be counted: %s",
+                    self._queue,
+                    error,
                 )
             self._is_silent = True

@@ -79,7 +79,7 @@ class Consumer:
             call = decode_call(task)
             handler = self._handlers.get(call.name)
             if handler is None:
-                raise UnknownHandler(f"no handler is called {call.name!r}")
+                raise UnknownHandler(f"no handler is registered for task {call.name!r}")
         except (UnreadableTask, UnknownHandler) as error:
             self._refuse(task, error)
             return None
@@ -105,7 +105,7 @@ class Consumer:
 
 def _result(name: str, returned: Any) -> bytes | None:
     """Encode a handler's return value. For None, nothing is written, and callers still receive None."""
-    return None if returned is None else encode(returned, f"what task {name!r} returned")
+    return None if returned is None else encode(returned, f"the return value of task {name!r}")
 
 
 async def _awaited(name: str, work: Awaitable[Any]) -> bytes | None:

@@ -68,7 +68,7 @@ def decode(value: bytes) -> Any:
     try:
         return json.loads(value)
     except (ValueError, RecursionError) as error:
-        raise DeserializationError(f"the result is no JSON: {error}") from error
+        raise DeserializationError(f"the result is not valid JSON: {error}") from error
 
 
 def encode_call(name: str, args: Any, kwargs: Any) -> bytes:
@@ -79,11 +79,11 @@ def encode_call(name: str, args: Any, kwargs: Any) -> bytes:
         SerializationError: an argument cannot be serialised as JSON.
     """
     if not isinstance(name, str) or not name:
-        raise TypeError(f"the name of a task is a text, not {name!r}")
+        raise TypeError(f"the name of a task must be a non-empty string, got {name!r}")
     if args is not None and not isinstance(args, list | tuple):
-        raise TypeError(f"args of task {name!r} is a list or tuple, not {type(args).__name__}")
+        raise TypeError(f"args of task {name!r} must be a list or tuple, got {type(args).__name__}")
     if kwargs is not None and not isinstance(kwargs, Mapping):
-        raise TypeError(f"kwargs of task {name!r} is a dict, not {type(kwargs).__name__}")
+        raise TypeError(f"kwargs of task {name!r} must be a dict, got {type(kwargs).__name__}")
     return encode({"args": args or (), "kwargs": kwargs or {}}, f"an argument of task {name!r}")
 
 
@@ -99,16 +99,18 @@ def decode_call(task: Record) -> Call:
     headers = dict(task.headers)
     name = (headers.get(TASK_HEADER) or b"").decode(errors="replace")
     if not name:
-        raise UnreadableTask(f"the record has no header {TASK_HEADER!r} with the name of a task")
+        raise UnreadableTask(f"the record has no {TASK_HEADER!r} header with the task's name")
     try:
         value = json.loads(task.value or b"")
         call = Call(name, value["args"], value["kwargs"])
         is_call = isinstance(call.args, list) and isinstance(call.kwargs, dict)
         place = [int(headers.get(f"{_DEAD}{each}") or 0) for each in ("partition", "offset")]
     except (ValueError, TypeError, LookupError, RecursionError) as error:
-        raise UnreadableTask(f"the record has no arguments of task {name!r}: {error!r}") from error
+        raise UnreadableTask(
+            f"cannot read the arguments of task {name!r} from its record: {error!r}"
+        ) from error
     if not is_call:
-        raise UnreadableTask(f"args and kwargs of task {name!r} are no list and dict")
+        raise UnreadableTask(f"args and kwargs of task {name!r} must be a list and a dict")
     why = headers.get(f"{_DEAD}error")
     if why is None:
         return call

@@ -69,4 +69,4 @@ class TaskQueueConfig(Settings):
         try:
             return raftlog.connect(self.cluster, **self.login)
         except TypeError as error:
-            raise ConfigError(f"login={sorted(self.login)}: {error}") from error
+            raise ConfigError(f"invalid login arguments {sorted(self.login)}: {error}") from error

@@ -81,7 +81,7 @@ class LocalCluster:
         super_users: Iterable[str] = (),
     ) -> None:
         if brokers < 1:
-            raise ValueError(f"a cluster has at least one broker, not {brokers}")
+            raise ValueError(f"a cluster must have at least one broker, got {brokers}")
         config = None if config is None else BrokerConfig.model_validate(config)
         self._count = brokers
         self._temporary = data_dir is None
@@ -152,7 +152,7 @@ class LocalCluster:
         except concurrent.futures.TimeoutError:
             future.cancel()
             raise RequestTimeout(
-                f"the brokers in {self.data_dir} have not done it within {_START_TIMEOUT_S:g} s"
+                f"the brokers in {self.data_dir} did not start or stop within {_START_TIMEOUT_S:g} s"
             ) from None
 
     async def _start_all(self) -> None:

@@ -103,10 +103,10 @@ def test_one_record_that_is_not_right_is_told_of(tamper: Callable[[list[Record]]
 def test_a_crash_that_cost_nothing_is_told_of() -> None:
     """What must be lost or doubled and is not: then the crash was not where it had to be."""
     assert verdict(everything(), {7}, set()).problems() == [
-        "at-some-times: flight 7 is not lost, although a crash had it in hand"
+        "at-some-times: flight 7 is not lost, although a worker crashed while holding it"
     ]
     assert verdict(everything(), set(), {7}).problems() == [
-        "at-some-times: flight 7 is not there again, although a crash had it in hand"
+        "at-some-times: flight 7 is not duplicated, although a worker crashed while holding it"
     ]
     others = [*everything(), as_written(8)]
     assert len(verdict(others, set(), {7}, in_order=False).problems()) == 2

@@ -31,7 +31,7 @@ def test_the_pipeline() -> None:
     lines = run("examples/pipeline.py", "--flights", "20000")
     assert any(line.startswith("first run: 20,000 records") for line in lines)
     assert any(line.startswith("second run: 0 records") for line in lines)
-    assert lines[-1].startswith("20,000 records came out: 0 lost, 0 duplicated, 0 not as pandas has them")
+    assert lines[-1].startswith("20,000 records came out: 0 lost, 0 duplicated, 0 different from pandas")
 
 
 def test_the_rollouts() -> None:

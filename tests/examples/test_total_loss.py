@@ -32,7 +32,7 @@ def run(losses: int, *arguments: str, **environment: str) -> None:
     assert "Traceback" not in result.stderr, result.stderr
     lines = result.stdout.splitlines()
     assert result.returncode == 0, result.stdout
-    assert sum("brokers go on" in line for line in lines) == losses
+    assert sum("brokers have restored from the archive" in line for line in lines) == losses
     assert lines[-1] == f"{TRANSFERS:,} transfers, each booked once: all 100 balances are right"
 
 

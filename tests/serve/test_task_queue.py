@@ -157,7 +157,7 @@ def test_failures(configure: Configures, log: Log) -> None:
         unknown = ended(queue, queue.enqueue_task_sync("sing", ["la"]).id)
         assert (unknown.status, str(unknown.result)) == (
             "FAILURE",
-            "UnknownHandler: no handler is called 'sing'",
+            "UnknownHandler: no handler is registered for task 'sing'",
         )
         with log.queue(config.queue_name) as plain:
             assert ended(queue, plain.put(b"no JSON")).status == "FAILURE"
@@ -320,17 +320,17 @@ def test_options_and_what_is_refused(configure: Configures) -> None:
     later = datetime.now(UTC) + timedelta(hours=1)
     for options in ({"countdown": 3600}, {"eta": later}, {"eta": later.replace(tzinfo=None)}):
         assert queue.enqueue_task_sync("render", **options).status == "PENDING"
-    with pytest.raises(TypeError, match="no option 'expires', 'link'"):
+    with pytest.raises(TypeError, match="do not support the option 'expires', 'link'"):
         queue.enqueue_task_sync("render", link=3, expires=5)
     with pytest.raises(ConfigError, match='needs "order": "priority"'):
         queue.enqueue_task_sync("render", priority=3)
-    with pytest.raises(TypeError, match="args of task 'render' is a list or tuple, not str"):
+    with pytest.raises(TypeError, match="args of task 'render' must be a list or tuple, got str"):
         queue.enqueue_task_sync("render", "cat")
     with pytest.raises(SerializationError, match="an argument of task 'render'"):
         queue.enqueue_task_sync("render", [object()])
     with pytest.raises(UnknownTask):
         queue.get_task_status_sync("0-999-0")
-    with pytest.raises(ConfigError, match="no id of a task"):
+    with pytest.raises(ConfigError, match="is not a task id"):
         queue.get_task_status_sync("4f0c")
     assert queue.get_metrics_sync()["delayed"] == 3
     celery = CeleryAdapterConfig(broker_url="redis://", backend_url="redis://")
@@ -341,7 +341,7 @@ def test_options_and_what_is_refused(configure: Configures) -> None:
             TaskProcessorConfig(queue_name="x", adapter=TaskQueue, adapter_config=celery),
             "CeleryAdapterConfig",
         ),
-        (configure(max_retries=-1), "max_retries=-1"),
+        (configure(max_retries=-1), "max_retries must be None or from 0 to 1000, got -1"),
         (configure(unprocessable_task_queue_name="un processable"), "un processable"),
     ):
         with pytest.raises(RuntimeError, match=why):

@@ -309,7 +309,7 @@ class PartitionArchiving:
         if refusal is None:
             self._propose(staged, command)
         else:  # Retention has deleted these records meanwhile, or another leader has added other volumes.
-            logger.debug("%s: volumes in the archive are not needed: %s", self._partition.name, refusal)
+            logger.debug("%s: the uploaded volumes are no longer needed: %s", self._partition.name, refusal)
 
 
 def _size(segment: Segment) -> int:

@@ -254,7 +254,12 @@ class PartitionCompaction:
                 and await volumes.replace(named, start)
             ):
                 end = volumes.end_offset
-                logger.info("broker %d: %s reads volumes up to %d", self._host.broker_id, partition.name, end)
+                logger.info(
+                    "broker %d: %s now reads from volume files up to offset %d",
+                    self._host.broker_id,
+                    partition.name,
+                    end,
+                )
             elif volumes.is_impaired:
                 for member in [each for each in partition.hosts if each != self._replica_id]:
                     if await self._take_from(member, reached):
@@ -279,7 +284,7 @@ class PartitionCompaction:
         except IncompatibleVersion:  # the other broker runs a release that has no volumes
             return True
         except RaftlogError as error:  # its broker may be down, and other replicas may have the same volumes
-            logger.debug("replica %d cannot be asked for its volumes: %s", member, error)
+            logger.debug("cannot ask replica %d for its volumes: %s", member, error)
             return False
         start = max(self._partition.machine.log_start, found.log_start)
         if not cover(found.volumes, start, end):

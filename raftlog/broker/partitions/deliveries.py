@@ -649,7 +649,10 @@ class Deliveries:
                 self._replica.queue_command(command, partial(self._given_up, spent))
             except RaftlogError as error:
                 logger.info(
-                    "%s: attempts of queue %s are not counted: %s", self._replica.name, self.group, error
+                    "%s: could not record failed attempts for queue %s: %s",
+                    self._replica.name,
+                    self.group,
+                    error,
                 )
 
     def _spent(self, failed: Runs, attempts_max: int) -> Runs:
@@ -698,8 +701,8 @@ class Deliveries:
         lost = Runs(named.within(queue.start, OFFSET_MAX)).without(own)
         if lost:
             raise TaskLost(
-                f"{self._replica.name}: {worker!r} does not have {lost.size} of these tasks, the first at "
-                f"offset {next(lost.offsets())}",
+                f"{self._replica.name}: worker {worker!r} does not hold {lost.size} of these tasks, "
+                f"starting at offset {next(lost.offsets())}",
                 offsets=list(lost.packed()),
             )
 
@@ -869,7 +872,7 @@ class Deliveries:
             lost = tasks.without(self._table.of(worker)).common(self._table.leased)
             if lost:
                 raise TaskLost(
-                    f"{self._replica.name}: another worker has {lost.size} of these tasks",
+                    f"{self._replica.name}: another worker holds {lost.size} of these tasks",
                     offsets=list(lost.packed()),
                 )
         if before is not None:

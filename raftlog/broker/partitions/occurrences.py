@@ -39,24 +39,29 @@ def check_timing(schedule: Schedule, now_ms: int) -> None:
     """
     cron = schedule.cron
     if bool(cron) == bool(schedule.every_ms):
-        raise ConfigError("a schedule has either a cron line or an interval")
+        raise ConfigError("a schedule must have either a cron expression or an interval, but not both")
     if not 0 <= schedule.missed_max <= MISSED_MAX:
-        raise ConfigError(f"a schedule makes up for at most {MISSED_MAX} missed tasks")
+        raise ConfigError(
+            f"the number of missed tasks that a schedule catches up on must be from 0 to {MISSED_MAX}"
+        )
     if not cron:
         if not EVERY_MS_MIN <= schedule.every_ms <= EVERY_MS_MAX:
-            raise ConfigError("the interval of a schedule is from a second to 366 days")
+            raise ConfigError("the interval of a schedule must be from 1 second to 366 days")
         if schedule.timezone != "UTC":
-            raise ConfigError("an interval has no time zone", hint="a cron line follows the local time")
+            raise ConfigError(
+                "a schedule with an interval cannot have a time zone",
+                hint="use a cron expression to follow local time",
+            )
         return
     if len(cron) > _CRON_CHARS_MAX:
-        raise ConfigError(f"a cron line has at most {_CRON_CHARS_MAX} characters")
+        raise ConfigError(f"a cron expression must have at most {_CRON_CHARS_MAX} characters")
     if len(cron.split()) != 5:
         raise ConfigError(
-            f"the cron line {cron!r} does not have five fields",
+            f"a cron expression must have five fields, got {cron!r}",
             hint="minute, hour, day of the month, month, day of the week: '30 7 * * MON-FRI'",
         )
     if next_after(schedule, now_ms) is None:
-        raise ConfigError(f"the cron line {cron!r} is not due in the next 50 years")
+        raise ConfigError(f"the cron expression {cron!r} does not fire in the next 50 years")
 
 
 def next_after(schedule: Schedule, after_ms: int) -> int | None:
@@ -115,7 +120,9 @@ def _cron_times(schedule: Schedule, from_ms: int, *, reverse: bool) -> Iterator[
     try:
         times = CronSim(schedule.cron, start, reverse=reverse)
     except CronSimError as error:
-        raise ConfigError(f"{schedule.cron!r} is no cron line: {str(error).lower()}") from error
+        raise ConfigError(
+            f"{schedule.cron!r} is not a valid cron expression: {str(error).lower()}"
+        ) from error
     return (int(each.timestamp()) * 1000 for each in times)
 
 
@@ -128,4 +135,6 @@ def _zone(name: str) -> tzinfo:
     # the name may also be a directory, or a file that is not a time zone
     except (ZoneInfoNotFoundError, ValueError, OSError):
         pass
-    raise ConfigError(f"the broker knows no time zone {name[:100]!r}", hint="name one as in 'Europe/Berlin'")
+    raise ConfigError(
+        f"the broker does not know the time zone {name[:100]!r}", hint="use a name such as 'Europe/Berlin'"
+    )

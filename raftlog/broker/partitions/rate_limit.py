@@ -89,7 +89,7 @@ class Permits:
         try:
             answer = await self._host.router.ask((self._topic_id, 0), request, within=_ASK_S)
         except RaftlogError as error:
-            logger.debug("queue %s waits for permits: %s", self._group, error)
+            logger.debug("queue %s could not get rate limit permits, and will retry: %s", self._group, error)
             answer = TaskPermitsResponse(0, int(_PAUSE_S * 1000))
         await asyncio.sleep(answer.wait_ms / 1000)
         self._count, self._until_ms = answer.count, self._host.now_ms() + max(_VALID_MS, int(1000 / rate))

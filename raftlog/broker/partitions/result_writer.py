@@ -103,9 +103,12 @@ class ResultWriter:
         if largest + _RECORD_BYTES > bytes_max:
             raise RecordTooLarge(f"a result of {largest} bytes is too large for topic {self.topic!r}")
         if replica.check_leading().queues.outbox.size > OUTBOX_BYTES_MAX:
-            raise Busy(f"{replica.name} cannot write results to {self.topic!r} as fast as they come")
+            raise Busy(f"{replica.name} cannot write results to {self.topic!r} as fast as they arrive")
         if host.store.is_behind or not host.has_room(host.broker_id):
-            raise Busy(f"the disk of broker {host.broker_id} takes no results now")
+            raise Busy(
+                f"broker {host.broker_id} cannot accept results now, because its disk is full or cannot "
+                "keep up"
+            )
 
     def wake(self) -> None:
         """Signal that new results were committed to the outbox."""
@@ -136,7 +139,9 @@ class ResultWriter:
                 pause_s = _PAUSE_S
             except RaftlogError as error:
                 if pause_s < _PAUSE_S_MAX <= 2 * pause_s:
-                    logger.warning("%s: results of tasks have to wait: %s", self._replica.name, error)
+                    logger.warning(
+                        "%s: cannot write task results, and will retry: %s", self._replica.name, error
+                    )
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, _PAUSE_S_MAX)
 
@@ -187,7 +192,7 @@ class ResultWriter:
         """Return the result topic and its maximum batch size."""
         topic = self._replica.host.image.topics.get(self.topic)
         if topic is None:
-            raise UnknownTopic(f"there is no topic {self.topic!r}")
+            raise UnknownTopic(f"the result topic {self.topic!r} does not exist")
         if topic is not self._limit[0]:
             self._limit = topic, TopicConfig.model_validate(topic.config).max_message_bytes
         return topic, self._limit[1]

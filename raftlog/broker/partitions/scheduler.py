@@ -80,11 +80,13 @@ class Scheduler:
     def check(self, schedule: Schedule) -> None:
         """Raise ConfigError or RecordTooLarge if this schedule is invalid or its tasks could not be added."""
         if not (0 < len(schedule.name) <= NAME_CHARS_MAX and schedule.name.isprintable()):
-            raise ConfigError(f"the name of a schedule has 1 to {NAME_CHARS_MAX} printable characters")
+            raise ConfigError(f"the name of a schedule must have 1 to {NAME_CHARS_MAX} printable characters")
         schedule.check_size()
         for name, _ in schedule.headers:
             if name in _OWN_HEADERS:
-                raise ConfigError(f"the tasks of a schedule cannot all have the same header {name!r}")
+                raise ConfigError(
+                    f"a schedule cannot set the header {name!r}, because its value must differ for each task"
+                )
         now_ms = self._host.wall_ms()
         occurrences.check_timing(schedule, now_ms)
         self._batch(schedule, now_ms)
@@ -153,7 +155,12 @@ class Scheduler:
         except RaftlogError as error:
             known = self._plans.get(schedule.name)
             if not isinstance(error, Busy) and (known is None or not known.problem):
-                logger.warning("%s: schedule %r waits: %s", self._replica.name, schedule.name, error)
+                logger.warning(
+                    "%s: schedule %r cannot add its task, and will retry: %s",
+                    self._replica.name,
+                    schedule.name,
+                    error,
+                )
             again_ms = _AGAIN_MS if error.retriable else _LOOK_MS
             return _Plan(schedule, now_ms, now_ms + again_ms, error.message)
         return _Plan(schedule, now_ms, now_ms + CORRECTION_MS if next_ms is None else next_ms)
@@ -196,7 +203,7 @@ class Scheduler:
         batch = b"".join(builder.finish().seal())
         if len(batch) > settings.max_message_bytes:
             raise RecordTooLarge(
-                f"a task of schedule {schedule.name!r} has {len(batch)} bytes, and the topic's "
+                f"a task of schedule {schedule.name!r} has {len(batch)} bytes, but the topic's "
                 f"max_message_bytes is {settings.max_message_bytes}",
                 limit=settings.max_message_bytes,
             )

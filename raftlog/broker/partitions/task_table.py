@@ -105,7 +105,13 @@ class TaskTable:
                 there.update(tasks)
             elif size := there.size:
                 there.subtract(tasks)
-                ensure(there.size == size or to in MOVES[place], "no such move", place, to, tasks)
+                ensure(
+                    there.size == size or to in MOVES[place],
+                    "invalid task state transition",
+                    place,
+                    to,
+                    tasks,
+                )
 
     def lease(self, worker: str, tasks: Runs) -> None:
         """Lease these tasks to a worker. They must not be leased already."""
@@ -113,7 +119,7 @@ class TaskTable:
             return
         size = self.leased.size
         self.leased.update(tasks)
-        ensure(self.leased.size == size + tasks.size, "tasks with two workers", tasks)
+        ensure(self.leased.size == size + tasks.size, "tasks are leased to two workers", tasks)
         self.leases.setdefault(worker, Runs()).update(tasks)
         self.move(self.outside(tasks, Place.ENDING, Place.STAGED), Place.HELD)
 

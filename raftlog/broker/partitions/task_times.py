@@ -25,9 +25,7 @@ class TaskTimes:
         self._starts: list[int] = []
         self._ends: list[int] = []
         self._times: list[int] = []
-        """These three parallel lists describe non-overlapping offset ranges and their deadlines, sorted by
-        offset.
-        """
+        """The deadline of each offset range in ``_starts`` and ``_ends``, which are sorted and disjoint."""
         self._due: list[tuple[int, int, int]] = []
         """A heap of (deadline, start, end). An entry may be stale, if some of its tasks were removed or given
         a new deadline.

@@ -281,7 +281,7 @@ class VolumeUpkeep:
             self._missing.pop(volume, None)
             archive.losses.add(name, what)
             archive.losses.written([name])
-            logger.warning("the archive had lost %s, and has them again", what)
+            logger.warning("restored %s, which had been missing from the archive", what)
 
     async def _content(self, volume: Volume) -> Sequence[Buffer] | None:
         """Read or rebuild the contents of a volume file, or return None if this replica lacks the data."""
@@ -349,8 +349,8 @@ class VolumeUpkeep:
         compaction, or left unused by a previous leader.
         """
         staged, machine, archive = self._partition.staged, self._partition.machine, self._find_archive()
-        assert staged is not None, "only leaders know"
-        assert archive is not None, "somebody has looked there"
+        assert staged is not None, "only the leader knows which volumes are needed"
+        assert archive is not None, "a listing requires an archive"
         needed = {self._name_of(volume) for volume in (*machine.volumes, *staged.volumes)}
         end = machine.volumes[-1].end_offset if machine.volumes else machine.log_start
         unneeded: dict[str, set[int]] = {}

@@ -143,7 +143,7 @@ class DeadLetterTopics:
             if await self._make_room(letter):
                 return letter
             if len(letter.headers) != _HEADERS + 1 or letter.headers[-1][0] != _LEFT_OUT:
-                log.warning("%s; its dead letter only says where it is", error.message)
+                log.warning("%s; the dead letter will only contain the record's location", error.message)
                 left_out = _LEFT_OUT, b"%d bytes" % _size_of(letter)
                 headers = (*letter.headers[-_HEADERS:], left_out)
                 return replace(letter, value=None, key=None, headers=headers)
@@ -158,7 +158,7 @@ class DeadLetterTopics:
         exceed both limits once decompressed.
         """
         name = letter.topic
-        assert name is not None, "a dead letter has a topic"
+        assert name is not None, "a dead letter must have a topic"
         wanted = min(max(await self._bytes_max(), _size_of(letter) + EXTRA_BYTES), BATCH_BYTES_LIMIT)
         if await self._limit_of(name) >= wanted:
             return False
@@ -169,7 +169,7 @@ class DeadLetterTopics:
         except RaftlogError as error:
             if error.retriable:
                 raise
-            log.warning("the dead-letter topic %r takes no larger records: %s", name, error)
+            log.warning("cannot raise max_message_bytes of the dead-letter topic %r: %s", name, error)
             return False
         return True
 

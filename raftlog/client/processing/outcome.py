@@ -90,7 +90,7 @@ def outcome(
         RaftlogError: the error that ended the worker.
     """
     if run.cancelled():
-        raise RequestTimeout("log.process was cancelled before it had ended", indeterminate=False)
+        raise RequestTimeout("log.process was cancelled before it finished", indeterminate=False)
     if not run.done():
         raise not_ended(timeout)
     return run.result()

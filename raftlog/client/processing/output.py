@@ -68,10 +68,10 @@ def outputs_of(made: Any, record: Record) -> list[Output]:
         return Pair(outputs) if is_pair else outputs
     if inspect.iscoroutine(made):
         made.close()
-        raise WrongResult("a coroutine: only raftlog.aio awaits the function")
+        raise WrongResult("a coroutine, but async functions require raftlog.aio")
     raise WrongResult(
-        f"a value of type {type(made).__name__}, and not None, bytes, an Output or several of these: encode "
-        "it, as with text.encode() or json.dumps(value).encode()"
+        f"a value of type {type(made).__name__}, but must return None, bytes, an Output or an iterable of "
+        "these: encode the value, for example with text.encode() or json.dumps(value).encode()"
     )
 
 

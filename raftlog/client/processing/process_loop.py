@@ -58,15 +58,17 @@ def describe_work(
         ConfigError, InvalidTopic.
     """
     if until not in (None, "end"):
-        raise ConfigError(f"until={until!r} is neither None nor 'end'")
+        raise ConfigError(f"until must be None or 'end', got {until!r}")
     _check_function(fn)
     if not isinstance(group, str) or not group:
-        raise ConfigError(f"group={group!r}: a group's name is a str, and not empty")
+        raise ConfigError(f"group must be a non-empty string, got {group!r}")
     topics = (source,) if isinstance(source, str) else tuple(source)
     for topic in (*topics, *(() if sink is None else (sink,))):
         validate_topic_name(topic)
     if sink in topics and until is None:
-        log.warning("group %s: its sink %r is a source too, so it processes its own outputs", group, sink)
+        log.warning(
+            "group %s: the sink %r is also a source, so the group will process its own outputs", group, sink
+        )
     config = ProcessConfig(**settings)
     name = config.transactional_id or f"{group[:200]}-{uuid.uuid4().hex}"
     work = Work(topics, sink, group, config, name, until == "end")
@@ -78,7 +80,7 @@ def describe_work(
 def _check_function(fn: object) -> None:
     """Reject an ``fn`` that cannot be called with one record, since it would fail for every record."""
     if not callable(fn):
-        raise ConfigError(f"fn={fn!r} cannot be called")
+        raise ConfigError(f"fn must be callable, got {fn!r}")
     try:
         signature = inspect.signature(fn, follow_wrapped=False)
     except (TypeError, ValueError):  # some C functions have no inspectable signature
@@ -132,11 +134,15 @@ class ProcessLoop:
             except RaftlogError as error:
                 if self._has_begun or not error.retriable:
                     if not isinstance(error, Closed):  # log it, because the user may never call wait()
-                        log.warning("group %s: a worker of log.process ends: %s", self._work.group, error)
+                        log.warning(
+                            "group %s: a log.process worker stopped with an error: %s",
+                            self._work.group,
+                            error,
+                        )
                     raise
                 # A worker that starts while the cluster is down waits for it, just as running workers do.
                 failures += 1
-                log.info("group %s: a worker cannot begin yet: %s", self._work.group, error)
+                log.info("group %s: a worker cannot start yet, and will retry: %s", self._work.group, error)
                 await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
             else:
                 break
@@ -150,8 +156,9 @@ class ProcessLoop:
         if self.stats.dead_letters == self.stats.records_in > self._warned_at:
             self._warned_at = self.stats.records_in
             log.warning(
-                "group %s: all %d records so far have become dead letters, and count as processed: mend the "
-                "function and reset the group's offsets; on_error='raise' stops at the first one",
+                "group %s: all %d records so far have become dead letters and count as processed: fix the "
+                "function and reset the group's offsets, or use on_error='raise' to stop at the first "
+                "failure",
                 self._work.group,
                 self._warned_at,
             )
@@ -194,7 +201,7 @@ class ProcessLoop:
         """
         if error.fatal or not (error.retriable or error.abortable or isinstance(error, DeliveryFailed)):
             raise error
-        log.info("group %s: a batch is processed again: %s", self._work.group, error)
+        log.info("group %s: retrying a batch: %s", self._work.group, error)
         self.stats.rewinds += 1
         self._failures += 1
         await self._source.give_back(items, BACKOFF.delay(self._failures, self._cluster.runtime.random))
@@ -282,7 +289,7 @@ class ProcessLoop:
             try:
                 for each in item.outputs:
                     topic = each.topic or sink
-                    assert topic is not None, "the transformer has checked it"
+                    assert topic is not None, "the transformer ensures that every output has a topic"
                     await producer.send(
                         topic, each.value, each.key, each.headers, each.partition, each.timestamp_ms
                     )

@@ -56,7 +56,7 @@ class ThreadProcessing(Processing):
             calling = running.run_in_executor(self._executor, call_all, function, records, called)
         # the interpreter is shutting down, so the executor accepts no more work
         except RuntimeError as error:
-            raise Closed("the process is ending") from error
+            raise Closed("the process is exiting") from error
         await calling
 
     def _forget(self, _: object) -> None:

@@ -108,23 +108,24 @@ class Transformer:
         if type(outputs) is Pair and not self._has_seen_pair:
             self._has_seen_pair = True
             log.warning(
-                "group %s: its function has returned a tuple of two, which becomes two records; one with "
-                "a key is raftlog.Output(value, key), and a list says that two are meant",
+                "group %s: the function returned a tuple of two values, which becomes two records: return "
+                "raftlog.Output(value, key) for one record with a key, or a list if you do want two "
+                "records",
                 self._work.group,
             )
         for each in outputs:
             if not each.topic and self._work.sink is None:
-                raise self._wrong(record, "an output that names no topic, and there is no sink")
+                raise self._wrong(record, "an output without a topic, but no sink is set")
             for part, given in (("value", each.value), ("key", each.key)):
                 if given is not None and not isinstance(given, (bytes, bytearray, memoryview)):
                     kind = type(given).__name__
-                    raise self._wrong(record, f"an Output whose {part} is of type {kind}, and not bytes")
+                    raise self._wrong(record, f"an Output whose {part} is of type {kind}, but must be bytes")
 
     def _wrong(self, record: Record, returned: str) -> InvalidRecord:
         """Build the error that stops the worker when the function returns an invalid value."""
         return InvalidRecord(
-            f"log.process of group {self._work.group} stops: for {record.topic}[{record.partition}] offset "
-            f"{record.offset} its function has returned {returned}"
+            f"log.process of group {self._work.group} stopped: for {record.topic}[{record.partition}] "
+            f"offset {record.offset}, the function returned {returned}"
         )
 
     async def pause(self, attempts: int) -> None:
@@ -141,8 +142,8 @@ class Transformer:
         record = item.record
         if self._config.on_error == "raise":
             raise ProcessingFailed(
-                f"log.process of group {self._work.group} stops at {record.topic}[{record.partition}] offset "
-                f"{record.offset}: {text_of(error)}",
+                f"log.process of group {self._work.group} stopped at {record.topic}[{record.partition}] "
+                f"offset {record.offset}: {text_of(error)}",
                 topic=record.topic,
                 partition=record.partition,
                 offset=record.offset,
@@ -155,7 +156,7 @@ class Transformer:
                 record.topic,
                 record.partition,
                 record.offset,
-                f", number {self._dead} of this worker" if self._dead > LOGGED_MAX else "",
+                f" (number {self._dead} for this worker)" if self._dead > LOGGED_MAX else "",
                 text_of(error),
                 "" if self._dead > 1 else _where(error),
             )

@@ -282,7 +282,7 @@ async def flush_within(core: QueueCore, timeout: float | None) -> None:
     except TimeoutError as error:
         if isinstance(error, RequestTimeout):
             raise
-        raise RequestTimeout(f"ends of tasks are still under way after {timeout:g} s") from None
+        raise RequestTimeout(f"some task outcomes are still not committed after {timeout:g} s") from None
 
 
 async def inspect_within(core: QueueCore, task_id: str, timeout: float | None) -> TaskStatus:
@@ -298,7 +298,7 @@ async def inspect_within(core: QueueCore, task_id: str, timeout: float | None) -
         if isinstance(error, RequestTimeout):
             raise
         raise RequestTimeout(
-            f"the state of task {task_id!r} is not known after {timeout:g} s", indeterminate=False
+            f"could not determine the state of task {task_id!r} within {timeout:g} s", indeterminate=False
         ) from None
 
 

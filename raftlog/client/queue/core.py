@@ -196,7 +196,7 @@ class QueueCore:
         began_ms = self.now_ms()
         view = await self._cluster.topic(self.topic, timeout=CALL_TIMEOUT_S)
         if view.internal:
-            raise InvalidTopic(f"topic {self.topic!r} is internal: it holds no tasks")
+            raise InvalidTopic(f"topic {self.topic!r} is internal and cannot be used as a task queue")
         is_new, count = view is not self._view, len(view.partitions)
         try:
             await self._begin_in(view.partitions[0 if is_new else self._begun :])
@@ -229,8 +229,8 @@ class QueueCore:
         ]
         if not all(answer.keeps for answer, _ in await asyncio.gather(*requests)):
             log.warning(
-                "retention does not spare the tasks of queue %s of topic %s, because this user may only read "
-                "the topic: let somebody who may write to it call queue.create()",
+                "retention can delete unfinished tasks of queue %s of topic %s, because this user may "
+                "only read the topic: to protect them, call queue.create() as a user who may write to it",
                 self.config.group,
                 self.topic,
             )
@@ -302,7 +302,9 @@ class QueueCore:
 
     def _is_outage(self, error: BaseException) -> bool:
         if is_retriable(error):
-            log.warning("queue %s of topic %s waits for brokers: %s", self.config.group, self.topic, error)
+            log.warning(
+                "queue %s of topic %s is waiting for the brokers: %s", self.config.group, self.topic, error
+            )
         return is_retriable(error)
 
     def _leave_former_topic(self) -> None:
@@ -354,12 +356,12 @@ class QueueCore:
     def _check_priority(self, priority: Any) -> None:
         if not isinstance(priority, int) or abs(priority) > PRIORITY_MAX:
             raise ConfigError(
-                f"priority={priority!r} is no whole number from -{PRIORITY_MAX} to {PRIORITY_MAX}"
+                f"priority must be an integer from -{PRIORITY_MAX} to {PRIORITY_MAX}, got {priority!r}"
             )
         if self.config.order != "priority":
             raise ConfigError(
-                f"priority={priority} would not count: the queue has order={self.config.order!r}",
-                hint='open it with order="priority", here and in its workers',
+                f"priority={priority} would be ignored, because the queue has order={self.config.order!r}",
+                hint='open the queue with order="priority", both here and in its workers',
             )
 
     async def put_once(self, task_id: str, record: tuple[str, bytes | None, Any, Iterable[Header]]) -> str:
@@ -374,7 +376,7 @@ class QueueCore:
         given, delay = list(_each(values, "values")), _seconds(delay)
         keyed = [None] * len(given) if keys is None else list(_each(keys, "keys"))
         if len(keyed) != len(given):
-            raise InvalidRecord(f"{len(given)} tasks have {len(keyed)} keys")
+            raise InvalidRecord(f"expected one key per task, got {len(given)} tasks and {len(keyed)} keys")
         return [self.record(value, key, delay, (), priority) for value, key in zip(given, keyed, strict=True)]
 
     def encode(self, values: Iterable[Any]) -> list[bytes | None]:
@@ -396,8 +398,8 @@ class QueueCore:
             if given is None or isinstance(given, (bytes, bytearray, memoryview)):
                 return None if given is None else bytes(given)
             raise InvalidRecord(
-                f"{what} is bytes, not {type(given).__name__}",
-                hint="pass bytes, or give log.queue a serde, such as raftlog.serde.json",
+                f"{what} must be bytes, got {type(given).__name__}",
+                hint="pass bytes, or pass a serde such as raftlog.serde.json to log.queue",
             )
         try:
             return as_bytes(serde.serialize(given), f"serialised {what}")
@@ -412,10 +414,10 @@ class QueueCore:
         if self._is_inherited:
             raise UseAfterFork(
                 "this task belongs to the process from which this one was forked",
-                hint="say there how it has ended",
+                hint="settle the task in the parent process",
             )
         if self._is_closed:
-            raise Closed("the queue is closed, and others have this task by now")
+            raise Closed("the queue is closed, and this task has been released to other workers")
         self._notes.append((task, end))
         task.is_over = True
         worker = self._worker
@@ -444,7 +446,7 @@ class QueueCore:
         if not counts:
             self._note(task, partial(self._return, 0, delay or 0.0))
         elif task.failed >= self.config.retries:
-            self.fail(task, "it was given back too often")
+            self.fail(task, "the task has no retries left")
         else:
             pause = min(self.config.retry_delay * 2**task.failed, DELAY_MAX_S) if delay is None else delay
             self._note(task, partial(self._return, 1, pause))
@@ -506,7 +508,7 @@ class QueueCore:
         Also collect pending outcomes, since an interrupted thread may have left some without scheduling a
         collection.
         """
-        assert self._worker is not None, "a taker has a worker"
+        assert self._worker is not None, "a receiver cannot exist without a worker"
         taker.arrived = arrived
         try:
             # Ask first: if the receiver now has to wait, the outcomes of its last tasks are sent immediately.
@@ -515,8 +517,8 @@ class QueueCore:
             self._acknowledgements.send_if_awaited()
         # The event loop would only log the error, and the thread would wait forever.
         except Exception as bug:
-            log.exception("queue %s of topic %s", self.config.group, self.topic)
-            taker.error = RaftlogError(f"the queue cannot go on: {bug!r}")
+            log.exception("internal error in queue %s of topic %s", self.config.group, self.topic)
+            taker.error = RaftlogError(f"the queue cannot continue after an internal error: {bug!r}")
             taker.tell()
 
     def _collect_soon(self) -> None:
@@ -554,8 +556,8 @@ class QueueCore:
         if not self._has_warned:
             self._has_warned = True
             log.warning(
-                "a task of %s was neither done nor given back, and is tried again: put the work into `with "
-                "task:`, or call task.done()",
+                "a task of %s was dropped without being settled, and will be retried: wrap the work in "
+                "`with task:`, or call task.done()",
                 self.topic,
             )
         delay = min(self.config.retry_delay * 2**task.failed, DELAY_MAX_S)
@@ -575,7 +577,7 @@ class QueueCore:
             self._spawn(self._create_and_send_result, task, value)
 
     def _send_result(self, task: Task, value: bytes) -> None:
-        assert self._worker is not None, "a task has a worker"
+        assert self._worker is not None, "a task cannot exist without a worker"
         if self._worker.takes_results and len(value) <= SMALL_RESULT_BYTES and not task.is_lost:
             self._acknowledgements.done_with(task, value)
         else:
@@ -599,7 +601,7 @@ class QueueCore:
         """Add ``size``, which may be negative, to the bytes of unwritten results. Pause new tasks while the
         total is above the limit.
         """
-        assert self._worker is not None, "a task has a worker"
+        assert self._worker is not None, "a task cannot exist without a worker"
         self._unwritten_bytes += size
         self._worker.hold(is_full=self._unwritten_bytes > RESULT_BYTES_MAX)
 
@@ -646,10 +648,10 @@ class QueueCore:
         try:
             outputs = await self._letter_and_result(task, error, topic)
         except RaftlogError as failure:
-            log.error("%r cannot become a dead letter now: %s", task, failure)
+            log.error("cannot write the dead letter for %r now: %s", task, failure)
             self._not_ended(task, failure)
             return
-        log.warning("%r becomes a dead letter: %s", task, text_of(error))
+        log.warning("%r is being dead-lettered: %s", task, text_of(error))
         self._write(task, outputs, partial(self._refit_letter, task, outputs))
 
     async def _letter_and_result(
@@ -681,7 +683,7 @@ class QueueCore:
             self._hold(-self._unwritten.pop(task, 0))
             return
         if self._ends is None:
-            assert self._worker is not None, "a task has a worker"
+            assert self._worker is not None, "a task cannot exist without a worker"
             owner = self.owner
             name = transactional_id_of(owner.group, owner.worker)
             self._ends = TransactionalEnds(self._cluster, owner, name, self._dead_letters)
@@ -690,17 +692,17 @@ class QueueCore:
         self._ends.add(Written(tasks, {task.partition: task._term}, outputs, refit, ended))
 
     def _ended(self, task: Task, error: RaftlogError | None) -> None:
-        assert self._worker is not None, "a task has a worker"
+        assert self._worker is not None, "a task cannot exist without a worker"
         self._hold(-self._unwritten.pop(task, 0))
         tasks = Runs.of((task.offset,))
         if error is None:
             self._worker.forget(task.partition, tasks)
             return
         if isinstance(error, TaskLost):
-            log.warning("%r is not finished by this worker: %s", task, error)
+            log.warning("%r was not finished by this worker: %s", task, error)
             self._worker.lose(task.partition, tasks)
         else:
-            log.error("%r cannot end, and is tried again: %s", task, error)
+            log.error("%r could not be settled, and will be retried: %s", task, error)
             self._not_ended(task, error)
 
     def _not_ended(self, task: Task, error: RaftlogError) -> None:
@@ -722,7 +724,7 @@ class QueueCore:
     @property
     def owner(self) -> TaskOwner:
         """The identity (topic, group and worker id) under which this process holds tasks."""
-        assert self._worker is not None, "a task has a worker"
+        assert self._worker is not None, "a task cannot exist without a worker"
         return TaskOwner(self.topic, self._worker.topic_id, self.config.group, self._worker.id)
 
     def in_transaction(self, tasks: Sequence[Task]) -> dict[int, FinishedTasks]:
@@ -734,7 +736,7 @@ class QueueCore:
         by_partition: dict[int, list[Task]] = {}
         for task in tasks:
             if task.is_lost or task.is_over:
-                raise TaskLost(f"{task!r} is not this worker's any more, or has ended")
+                raise TaskLost(f"{task!r} is already settled, or is no longer held by this worker")
             by_partition.setdefault(task.partition, []).append(task)
         return {
             partition: FinishedTasks(
@@ -756,7 +758,7 @@ class QueueCore:
 
     def committed(self, tasks: Sequence[Task]) -> None:
         """Forget these tasks, because the transaction that finishes them has committed."""
-        assert self._worker is not None, "a task has a worker"
+        assert self._worker is not None, "a task cannot exist without a worker"
         for task in tasks:
             task.is_over = True
             if not task.is_lost:
@@ -777,7 +779,7 @@ class QueueCore:
         """Dead-letter a task that arrived with no attempts left."""
         task.is_over = True
         task.failed -= 1  # the current attempt never starts, so it is not counted
-        self._begin_dead_letter(RaftlogError("its workers died, or took longer than time_limit"), None, task)
+        self._begin_dead_letter(RaftlogError("the task's workers died or exceeded time_limit"), None, task)
 
     def worker_lost(self, worker: str) -> None:
         """Abort any open transaction of a worker that the broker reported as lost."""
@@ -816,7 +818,7 @@ class QueueCore:
         """Wait for a task to end, and return its serialised result."""
         if not self._keeps_results:
             raise ConfigError(
-                f'queue {self.topic!r} was opened with results="none"', hint="ask for its status"
+                f'queue {self.topic!r} was opened with results="none"', hint="use queue.status() instead"
             )
         task = await self._find(task_id)
         return (await self._reader().get(task)).get()
@@ -883,7 +885,7 @@ class QueueCore:
         if unknown:
             with suppress(PermissionDenied):  # the workers will open the queue in those partitions
                 await self._begin_in(unknown)
-                raise Busy(f"other brokers lead partitions of {self.topic!r} now, or they are new")
+                raise Busy(f"some partitions of {self.topic!r} are new or have changed leader")
         return sum(row.waiting + row.running + row.delayed for row in rows.values())
 
     async def cancel(self, task_id: str) -> bool:
@@ -957,7 +959,11 @@ class QueueCore:
                 async with asyncio.timeout(CLOSE_S):
                     await self._flush()
             except TimeoutError:
-                log.warning("queue %s: others repeat tasks whose end no broker has committed", self.topic)
+                log.warning(
+                    "queue %s: some task outcomes were not committed before closing, so other workers "
+                    "will repeat those tasks",
+                    self.topic,
+                )
             await self._worker.close()
         for each in (self._ends, self._cancels):
             if each is not None:
@@ -1002,14 +1008,16 @@ def _id_of(task: Record) -> TaskId:
 def _seconds(delay: Span) -> float:
     seconds = seconds_of(delay, "delay")
     if not isinstance(seconds, int | float) or not 0 <= seconds <= _DELAY_LIMIT_S:
-        raise ConfigError(f"delay={delay!r} is no number of seconds from 0 to {_DELAY_LIMIT_S}, ten years")
+        raise ConfigError(f"delay must be from 0 to {_DELAY_LIMIT_S} seconds (ten years), got {delay!r}")
     return seconds
 
 
 def _each(given: Iterable[Any], name: str) -> Iterable[Any]:
     """Reject a single string or mapping, which would otherwise become one task per character or key."""
     if isinstance(given, str | bytes | Mapping) and given:
-        raise InvalidRecord(f"{name} is one {type(given).__name__}, not a list with an item for each task")
+        raise InvalidRecord(
+            f"{name} must be a list with one item per task, got a single {type(given).__name__}"
+        )
     return given
 
 

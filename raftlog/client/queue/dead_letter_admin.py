@@ -66,7 +66,7 @@ transaction times out.
 _CLOSE_S: Final = 5.0
 _CLOCKS_MS: Final = 5_000
 """Allowed clock skew. The time in a task id may come from a broker's clock rather than from the record."""
-_NOT_DEAD: Final = "there is no such dead letter, or it was retried or removed"
+_NOT_DEAD: Final = "the dead letter does not exist, or was already retried or removed"
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
@@ -113,7 +113,9 @@ class DeadLetterAdmin:
 
     def __init__(self, cluster: ClusterClient, topic: str, source: str | None) -> None:
         if source == topic:
-            raise ConfigError(f"the dead letters of {topic!r} are not in its own topic")
+            raise ConfigError(
+                f"the dead-letter topic must differ from the queue's own topic, but both are {topic!r}"
+            )
         self._cluster = cluster
         self._topic = validate_topic_name(topic)
         self.source: Final = topic_for(topic) if source is None else source
@@ -198,7 +200,7 @@ class DeadLetterAdmin:
         """
         is_all = isinstance(letters, str) and letters == "all"
         if not is_all and (isinstance(letters, str) or not isinstance(letters, Iterable)):
-            raise ConfigError(f"letters={letters!r} is neither 'all' nor a list of ids")
+            raise ConfigError(f"letters must be 'all' or a list of dead letter ids, got {letters!r}")
         places = [] if is_all else list(dict.fromkeys(map(_parse, letters)))
         partitions = await self._partitions()
         await self._open(partitions)
@@ -329,7 +331,10 @@ class DeadLetterAdmin:
                 record = await record_at(self._cluster, views[place[0]], place[1])
                 if record is not None and record.timestamp_ms <= letter.timestamp_ms:
                     return revived(record)
-        raise UnknownTask("its task was too large for a dead letter, and is not in its own topic any more")
+        raise UnknownTask(
+            "the task was too large to be copied into its dead letter, and its original record no "
+            "longer exists"
+        )
 
 
 def _id(partition: int, offset: int) -> str:
@@ -339,7 +344,7 @@ def _id(partition: int, offset: int) -> str:
 def _parse(letter_id: object) -> tuple[int, int]:
     found = _ID.fullmatch(letter_id) if isinstance(letter_id, str) else None
     if found is None:
-        raise ConfigError(f"{letter_id!r} is no id of a dead letter, such as '0:12'")
+        raise ConfigError(f"expected a dead letter id such as '0:12', got {letter_id!r}")
     return int(found[1]), int(found[2])
 
 

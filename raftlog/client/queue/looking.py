@@ -54,7 +54,7 @@ async def present_topic(cluster: ClusterClient, name: str) -> TopicView:
     await cluster.metadata([validate_topic_name(name)], timeout=CALL_TIMEOUT_S)
     view = await cluster.topic(name, timeout=CALL_TIMEOUT_S)
     if view.internal:
-        raise InvalidTopic(f"topic {name!r} is internal: it holds no tasks")
+        raise InvalidTopic(f"topic {name!r} is internal and cannot be used as a task queue")
     return view
 
 

@@ -107,7 +107,10 @@ class Marks:
             self._of_broker[broker] = await self._cluster.connections.dial_directly(broker)
         except RaftlogError as error:
             log.warning(
-                "for now, if this process hangs, short tasks of %s stay with it: %s", self._topic.name, error
+                "cannot open a direct connection for %s, so short tasks will not be redelivered if this "
+                "process hangs: %s",
+                self._topic.name,
+                error,
             )
             self._loop.call_later(_REDIAL_S, self._dials.pop, broker, None)
 

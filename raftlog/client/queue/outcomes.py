@@ -295,7 +295,7 @@ class Acknowledgements:
                     self._accepted(partition, ended, Runs.unpack(row.refused))
                     continue
                 refusal = from_wire(row.error.name, row.error.message, row.error.details)
-            assert refusal is not None, "an answer or an error"
+            assert refusal is not None, "expected either a response or an error"
             failed |= self._refused(connection, partition, ended, refusal)
         self._failures = self._failures + 1 if failed else 0
         if failed:
@@ -308,8 +308,8 @@ class Acknowledgements:
         done = ended.all_done
         if twice := refused.common(done):
             log.warning(
-                "%d tasks of %s[%d] were not this worker's any more when they ended, the first at offset %d: "
-                "others do them, too",
+                "%d tasks of %s[%d] were no longer held by this worker when they finished, starting at "
+                "offset %d: other workers will process them too",
                 twice.size,
                 self._topic.name,
                 partition,
@@ -356,7 +356,7 @@ class Acknowledgements:
 
     def _give_up(self, partition: int, ended: _Ended, error: RaftlogError) -> None:
         if not isinstance(error, Closed):  # the caller of close() has already been warned
-            log.error("tasks of %s[%d] ended, and cannot be finished: %s", self._topic.name, partition, error)
+            log.error("cannot record the outcomes of tasks of %s[%d]: %s", self._topic.name, partition, error)
         self._forget_given_back(partition, ended)
         for task in ended.results:
             self._queue.result_taken(task)
@@ -483,7 +483,9 @@ class TransactionalEnds:
                         self._give_up(error)
                         return
                     failures += 1
-                    log.info("queue %s: tasks are ended again: %s", self._owner.group, error)
+                    log.info(
+                        "queue %s: retrying the transaction that finishes tasks: %s", self._owner.group, error
+                    )
                     await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
                 else:
                     failures = 0
@@ -558,7 +560,7 @@ async def _send(producer: Producer, batch: list[Written]) -> tuple[Written, Raft
     for each in batch:
         try:
             for output in each.outputs:
-                assert output.topic is not None, "an output of a queue has a topic"
+                assert output.topic is not None, "every output of a queue must have a topic"
                 await producer.send(
                     output.topic,
                     output.value,
@@ -602,7 +604,9 @@ def _without(batch: list[Written], lost: tuple[int, Runs]) -> list[Written]:
     left = []
     for each in batch:
         if each.tasks.get(partition, Runs()).common(tasks):
-            each.ended(TaskLost(f"a task of partition {partition} is somebody else's", offsets=[]))
+            each.ended(
+                TaskLost(f"a task of partition {partition} is no longer held by this worker", offsets=[])
+            )
         else:
             left.append(each)
     return left

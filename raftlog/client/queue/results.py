@@ -75,13 +75,13 @@ class Result(NamedTuple):
             TaskFailed, TaskCancelled, UnknownTask: the task failed, was cancelled, or its result has expired.
         """
         if self.state == FAILED:
-            raise TaskFailed(f"the task has failed for good: {self.reason}", reason=self.reason)
+            raise TaskFailed(f"the task failed permanently: {self.reason}", reason=self.reason)
         if self.state == CANCELLED:
             raise TaskCancelled("the task was cancelled")
         if self.state == EXPIRED:
             raise UnknownTask(
                 "the task has ended, and its result has expired",
-                hint="raise retention_ms of the topic of results",
+                hint="increase retention_ms of the queue's result topic",
             )
         return self.value
 
@@ -130,7 +130,7 @@ class ResultTopic:
 
     def partition_of(self, task: TaskId) -> int:
         """Return the partition of the result topic that holds this task's result."""
-        assert self._view is not None, "the topic was created"
+        assert self._view is not None, "create() must be called first"
         return task.partition % len(self._view.partitions)
 
     async def has_moved(self, task: TaskId, partition: int) -> bool:
@@ -407,4 +407,4 @@ def _size_of(result: Result) -> int:
 
 def unknown_task(task: TaskId, topic: str) -> UnknownTask:
     """Build the error for an id that does not match any task."""
-    return UnknownTask(f"topic {topic!r} has no task {str(task)!r}, or not any more")
+    return UnknownTask(f"task {str(task)!r} does not exist in topic {topic!r}, or has been deleted")

@@ -58,20 +58,22 @@ def check_work(fn: object, threads: int, stop_timeout: Span | None) -> float | N
         ConfigError: an argument is invalid. For example, ``fn`` would fail for every task.
     """
     if not callable(fn):
-        raise ConfigError(f"fn={fn!r} cannot be called")
+        raise ConfigError(f"fn must be callable, got {fn!r}")
     name = getattr(fn, "__qualname__", fn)
     if inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn):
-        raise ConfigError(f"{name} is a generator: calling it would do nothing")
+        raise ConfigError(
+            f"{name} must not be a generator function, because calling it would not run its body"
+        )
     try:
         with suppress(ValueError):  # some callables have no inspectable signature
             inspect.signature(fn, follow_wrapped=False).bind(None)
     except TypeError as error:
-        raise ConfigError(f"{name} has to take one argument, the task: {error}") from None
+        raise ConfigError(f"{name} must take one argument, the task: {error}") from None
     if check_count(threads, "threads") > THREADS_MAX:
-        raise ConfigError(f"threads={threads} is more than {THREADS_MAX}")
+        raise ConfigError(f"threads must be at most {THREADS_MAX}, got {threads}")
     seconds = None if stop_timeout is None else seconds_of(stop_timeout, "stop_timeout")
     if (check_timeout(seconds, "stop_timeout") or 0) < 0:
-        raise ConfigError(f"stop_timeout={stop_timeout} is negative")
+        raise ConfigError(f"stop_timeout must not be negative, got {stop_timeout}")
     return seconds
 
 
@@ -214,9 +216,13 @@ class Running:
         on. Once the queue is stopped, a failure therefore does not count against the task.
         """
         if task.is_over or task.is_lost:
-            log.warning("%r is not this worker's any more, and failed: %s", task, text_of(error))
+            log.warning("%r failed, but is no longer held by this worker: %s", task, text_of(error))
         elif self._core.is_stopped:
-            log.warning("%r failed while its worker stops, which is no attempt: %s", task, text_of(error))
+            log.warning(
+                "%r failed while its worker was stopping, so the attempt is not counted: %s",
+                task,
+                text_of(error),
+            )
         else:
             with suppress(Closed):  # if the queue is closed, the task has already been released
                 self._failed(task, error)
@@ -225,13 +231,13 @@ class Running:
 
     def announce(self, threads: int) -> None:
         """Log that the queue is open and processing has started."""
-        log.info("queue %s: takes tasks, %d at a time", self._core.topic, threads)
+        log.info("queue %s: processing up to %d tasks at a time", self._core.topic, threads)
 
     def announce_stop(self, timeout: float | None) -> None:
         """Log how many running tasks the shutdown is waiting for."""
         if self._tasks and timeout != 0:
             within = "" if timeout is None else f" for up to {timeout:g} s"
-            log.info("queue %s: stops, and waits%s for %d tasks", self._core.topic, within, len(self._tasks))
+            log.info("queue %s: stopping, waiting%s for %d tasks", self._core.topic, within, len(self._tasks))
 
     def cut_off(self, delay: float) -> list[Task]:
         """Release the tasks that are still running, for redelivery after ``delay`` seconds, and return
@@ -243,7 +249,9 @@ class Running:
             _release(task, delay)
         if left:
             log.warning(
-                "queue %s: %d tasks are not done, and begin anew elsewhere", self._core.topic, len(left)
+                "queue %s: %d tasks did not finish in time, and will be restarted by other workers",
+                self._core.topic,
+                len(left),
             )
         return left
 
@@ -262,7 +270,9 @@ def telling(cut_off: list[Task]) -> Iterator[None]:
     except Closed:  # closing the queue has already flushed it
         pass
     except RequestTimeout:
-        raise RequestTimeout("no broker has heard how the last tasks ended: others may repeat them") from None
+        raise RequestTimeout(
+            "the outcomes of the last tasks were not committed in time, so other workers may repeat them"
+        ) from None
     finally:
         for task in cut_off:
             task.is_lost = True
@@ -282,7 +292,7 @@ def _release(task: Task, delay: float = 0.0) -> None:
 def _dismiss(takers: list[Taker]) -> None:
     """End these receivers' iterators and take back their prefetched tasks. Runs on the queue's event loop."""
     for taker in takers:
-        taker.error = Closed("a task runs alone")
+        taker.error = Closed("paused while a task runs alone")
         taker._worker.stop_asking(taker)
     for taker in takers:
         taker._worker.put_back(taker.chunk)

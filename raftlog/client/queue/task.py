@@ -46,7 +46,7 @@ class TaskId(NamedTuple):
         """
         found = _ID.fullmatch(given) if isinstance(given, str) else None
         if found is None:
-            raise NoSuchId(f"{given!r:.300} is no id of a task, as queue.put returns them, or not any more")
+            raise NoSuchId(f"{given!r:.300} is not a task id returned by queue.put, or the id has expired")
         return cls(*map(int, found.groups()))
 
 
@@ -168,7 +168,7 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
         """
         if not isinstance(note, str) or not 0 <= fraction <= 1:
             raise ConfigError(
-                f"progress is a number from 0 to 1 and a text, not {fraction!r} and {note!r:.100}"
+                f"progress() expects a number from 0 to 1 and a string, got {fraction!r} and {note!r:.100}"
             )
         self._progress = float(fraction), note[:NOTE_CHARS_MAX].encode(errors="replace").decode()
         self._owner.progressed(self)

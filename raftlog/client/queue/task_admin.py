@@ -112,8 +112,8 @@ class TaskAdmin:
         check_count(limit, "limit")
         if state is not None and state not in _UNFINISHED:
             raise ConfigError(
-                f"the state {state!r} is none of waiting, delayed and running",
-                hint="tasks that have failed for good are among the dead letters",
+                f"state must be 'waiting', 'delayed' or 'running', got {state!r}",
+                hint="tasks that failed permanently are listed as dead letters",
             )
         found: list[TaskDetails] = []
         async with self._opened() as (queue, partitions):
@@ -182,15 +182,15 @@ class TaskAdmin:
         if task.state in _UNFINISHED:
             raise ConfigError(
                 f"task {task_id!r} has not ended: it is {task.state}",
-                hint="to put it anew at once, remove it first",
+                hint="to restart it now, remove it first and then retry it",
             )
         if task.state == _FAILED:
             outcome = await self._finish_letter(task, retry=True)
             if outcome.task is None:
-                raise UnknownTask(f"task {task_id!r} has failed, and is not put again: {outcome.refusal}")
+                raise UnknownTask(f"cannot retry failed task {task_id!r}: {outcome.refusal}")
             return outcome.task
         if task.timestamp_ms is None:
-            raise UnknownTask(f"task {task_id!r} cannot be put again: its record was removed")
+            raise UnknownTask(f"cannot retry task {task_id!r}, because its record has been deleted")
         again = revived(Record(self._topic, 0, 0, task.timestamp_ms, task.key, task.value, task.headers))
         async with Producer(self._cluster, PUT_SETTINGS) as producer:
             return id_of_put(await (await producer.send(self._topic, again.value, again.key, again.headers)))
@@ -208,7 +208,7 @@ class TaskAdmin:
 
     async def _finish_letter(self, task: TaskDetails, *, retry: bool) -> LetterOutcome:
         if task.letter is None:
-            why = f"its dead letter was retried or removed, or is not to be seen in {self._letters.source!r}"
+            why = f"its dead letter was retried or removed, or is not visible in {self._letters.source!r}"
             return LetterOutcome("", refusal=why)
         return (await self._letters.finish([task.letter], retry=retry))[0]
 

@@ -54,8 +54,8 @@ class TaskSource:
         work, config = self._work, self._config
         if len(work.source) != 1 or config.consumer:
             raise ConfigError(
-                f"order={config.order!r} takes the records of one topic as tasks: there are no further "
-                "topics, and no settings of a consumer"
+                f"order={config.order!r} processes records as tasks, so it requires exactly one source "
+                "topic and does not accept consumer settings"
             )
         settings = QueueConfig(
             group=work.group,
@@ -153,7 +153,7 @@ class TaskSource:
                     await producer.send(str(each.topic), each.value, each.key, each.headers, each.partition)
             except UnknownTopic as error:  # the next attempt recreates the topic
                 queue.forget_results()
-                raise Busy(f"somebody has deleted the topic of results: {error}") from error
+                raise Busy(f"the queue's result topic was deleted: {error}") from error
             except RaftlogError as error:
                 if may_go_away(error):
                     raise

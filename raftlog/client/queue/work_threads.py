@@ -138,7 +138,9 @@ class WorkThreads:
                     if monotonic() - began > PAUSE_S_MAX:
                         pause = 1.0
                     if is_first:
-                        log.warning("no tasks of %s, next try in %.0f s: %s", self._queue, pause, error)
+                        log.warning(
+                            "cannot receive tasks from %s, retrying in %.0f s: %s", self._queue, pause, error
+                        )
                     self._wait(running.is_stopped, pause)
                     pause = min(2 * pause, PAUSE_S_MAX)
         except Exception as error:  # noqa: BLE001  run() raises it

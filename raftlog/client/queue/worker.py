@@ -608,8 +608,8 @@ class Worker:
             if error is not None:
                 self._failed(link, error)
                 return
-            assert response is not None, "an answer or an error"
-            assert payload is not None, "an answer or an error"
+            assert response is not None, "expected either a response or an error"
+            assert payload is not None, "expected either a response or an error"
             if any(row.partition >= len(self._topic.partitions) for row in response.partitions):
                 self._cluster.spawn(self._answered_by_new_partitions(link, asked_at, response, payload))
                 return
@@ -624,7 +624,7 @@ class Worker:
             if not is_new and (self._has_rate or self._config.order == "priority"):
                 self.fail(
                     NeedsUpgrade(
-                        f"broker {link.connection.peer.broker_id} knows no priorities and rate limits"
+                        f"broker {link.connection.peer.broker_id} does not support priorities or rate limits"
                     )
                 )
             self._hand_out()
@@ -634,8 +634,8 @@ class Worker:
             elif self._asks_soon is None:
                 self._asks_soon = self._loop.call_later(_BREATH_S, self.update)
         except Exception as bug:  # a connection callback must not raise
-            self.fail(RaftlogError(f"the queue cannot go on: {bug!r}"))
-            log.exception("queue %s of topic %s", self._group, self._topic.name)
+            self.fail(RaftlogError(f"the queue cannot continue after an internal error: {bug!r}"))
+            log.exception("internal error in queue %s of topic %s", self._group, self._topic.name)
 
     async def _answered_by_new_partitions(
         self, link: _Link, asked_at: float, response: TakeTasksResponse, payload: memoryview
@@ -691,7 +691,12 @@ class Worker:
             try:
                 records = decode_batch(batch, self._topic.name, row.partition, check=False)
             except CorruptBatch as error:
-                log.error("a batch of %s[%d] has no tasks: %s", self._topic.name, row.partition, error)
+                log.error(
+                    "skipping the tasks in a corrupt batch of %s[%d]: %s",
+                    self._topic.name,
+                    row.partition,
+                    error,
+                )
                 continue
             if records and mine.end_of(records[0].offset) <= records[-1].offset:
                 records = [record for record in records if record.offset in mine]
@@ -729,7 +734,7 @@ class Worker:
         if len(found) > _UNSETTLED_WARN and not self._has_warned:
             self._has_warned = True
             log.warning(
-                "%d tasks of %s are neither done nor given back: put the work into `with task:`",
+                "%d tasks of %s have not been settled: wrap the work in `with task:`",
                 len(found),
                 self._topic.name,
             )
@@ -741,7 +746,10 @@ class Worker:
         """
         if not self._expects_priorities and priority_of(task.headers):
             self._expects_priorities = True
-            log.warning('tasks of %s have priorities, which count only with order="priority"', task.topic)
+            log.warning(
+                'tasks of %s have priorities, which are ignored unless the queue has order="priority"',
+                task.topic,
+            )
         return due_ms(task.headers)
 
     def lose(self, partition: int, tasks: Runs) -> None:

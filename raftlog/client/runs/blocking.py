@@ -78,7 +78,7 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
         core = self._core
         kept = core.begin(name)
         if kept is not None:
-            log.info("run %r: step %r was done before", core.name, name)
+            log.info("run %r: step %r has already finished, using its stored result", core.name, name)
             return core.decode(name, kept)
         try:
             result = fn(*args, **kwargs)
@@ -86,8 +86,8 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
                 if inspect.iscoroutine(result):
                     result.close()
                 raise SerializationError(
-                    f"step {name!r} returned a {type(result).__name__}, which has no value yet",
-                    hint="let it return ray.get(…), or use a run of raftlog.aio",
+                    f"step {name!r} must return a value, got an awaitable {type(result).__name__}",
+                    hint="return ray.get(…) from the step, or use a run from raftlog.aio",
                 )
             kept = core.encode(name, result)
             self._check_open()

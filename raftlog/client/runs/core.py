@@ -65,11 +65,13 @@ class RunCore:
             type(kept_ms) is not int or not RETENTION_MS_MIN <= kept_ms <= _RETENTION_MS_MAX
         ):
             raise ConfigError(
-                f"retention_ms={retention_ms!r} is not None, or an integer from {RETENTION_MS_MIN} to 2^62"
+                f"retention_ms must be None or an integer from {RETENTION_MS_MIN} to 2^62, got "
+                f"{retention_ms!r}"
             )
         if not all(callable(getattr(serde, each, None)) for each in ("serialize", "deserialize")):
             raise ConfigError(
-                f"serde={serde!r} needs serialize and deserialize, as those of raftlog.serde have"
+                "serde must have serialize and deserialize methods, like those in raftlog.serde, got "
+                f"{serde!r}"
             )
         self._cluster = cluster
         self._serde = serde
@@ -100,11 +102,11 @@ class RunCore:
         async with self._writing:
             if self._renewals is None:
                 try:
-                    await self._write({}, "it is not opened", CALL_TIMEOUT_S, renew=True)
+                    await self._write({}, "it was not opened", CALL_TIMEOUT_S, renew=True)
                 except PermissionDenied as error:
                     hint = (
-                        f"a run needs create, read, write and delete for topic {self._store.topic_name!r}, "
-                        "and write for its transactional id"
+                        "a run needs the create, read, write and delete permissions on topic "
+                        f"{self._store.topic_name!r}, and write on its transactional id"
                     )
                     raise PermissionDenied(error.message, **error.details | {"hint": hint}) from error
                 self._renewals = self._cluster.spawn(self._keep_renewing())
@@ -121,7 +123,7 @@ class RunCore:
                 except ProducerFenced:  # the current step raises this error when it stores its result
                     return
                 except RaftlogError as error:
-                    log.warning("the results of run %r were not renewed: %s", self.name, error)
+                    log.warning("could not renew the results of run %r: %s", self.name, error)
 
     # -- steps -----------------------------------------------------------------------------------------------
 
@@ -134,8 +136,9 @@ class RunCore:
         check_name(step, "a step")
         if step in self._begun:
             raise ConfigError(
-                f"run {self.name!r} has had a step {step!r} already, whose result would be returned again",
-                hint='give each step a name of its own, such as f"load {day}"',
+                f"run {self.name!r} already has a step named {step!r}, and reusing the name would return "
+                "that step's result",
+                hint='give each step a unique name, such as f"load {day}"',
             )
         self._begun.add(step)
         return self.kept.get(step)
@@ -158,8 +161,8 @@ class RunCore:
             return Kept(as_bytes(self._serde.serialize(result), "a serialised result"))
         except Exception as error:  # user code may raise anything
             raise SerializationError(
-                f"cannot keep the result of step {step!r}, a {type(result).__name__}: {error}",
-                hint="return plain values and keep the rest in files, or give log.run another serde",
+                f"cannot serialise the result of step {step!r}, of type {type(result).__name__}: {error}",
+                hint="return plain values and store the rest in files, or pass another serde to log.run",
             ) from error
 
     def decode(self, step: str, kept: Kept) -> Any:
@@ -176,7 +179,7 @@ class RunCore:
         except Exception as error:  # user code may raise anything
             raise DeserializationError(
                 f"cannot read the result of step {step!r} of run {self.name!r}: {error}",
-                hint="use the serde with which it was written, or run.forget() it",
+                hint="use the serde that wrote it, or delete it with run.forget()",
             ) from error
 
     async def keep(self, step: str, kept: Kept) -> None:
@@ -196,18 +199,18 @@ class RunCore:
                 small = takewhile(lambda each: len(each[1].value) <= _TOGETHER_BYTES_MAX, waiting)
                 results = {step: kept, **dict(small)}
                 try:
-                    await self._write(results, f"step {step!r} does not count")
+                    await self._write(results, f"the result of step {step!r} was not stored")
                 except RecordTooLarge:
                     if len(results) == 1:
                         raise
                     results = {step: kept}  # another step's result may be the one that is too large
-                    await self._write(results, f"step {step!r} does not count")
+                    await self._write(results, f"the result of step {step!r} was not stored")
                 for each in results:
                     self._ended.pop(each, None)
         except RecordTooLarge as error:
             raise RecordTooLarge(
                 f"the result of step {step!r} is too large: {error.message}",
-                hint="keep it in a file or a topic, and return where it is",
+                hint="store it in a file or a topic, and return its location",
             ) from error
         finally:
             self._ended.pop(step, None)
@@ -224,7 +227,7 @@ class RunCore:
                 if each not in self.kept and (remark := did_you_mean(each, self.kept)):
                     log.warning("run %r has no result of step %r to forget%s", self.name, each, remark)
             changes = dict.fromkeys(names or self.kept)
-            await self._write(changes, "nothing is forgotten", renew=not names)
+            await self._write(changes, "no results were deleted", renew=not names)
             self._begun.difference_update(changes)
 
     async def _write(self, changes: Changes, lost: str, seconds: float = KEEP_S, renew: bool = False) -> None:
@@ -234,7 +237,8 @@ class RunCore:
             await self._store.write(changes, seconds, renew=renew)
         except ProducerFenced as error:
             raise ProducerFenced(
-                f"another program has taken over run {self.name!r}: {lost}", hint="leave the run to it"
+                f"another program has taken over run {self.name!r}: {lost}",
+                hint="let the other program continue the run",
             ) from error
 
     async def close(self) -> None:
@@ -254,6 +258,6 @@ def check_name(name: Any, what: str) -> str:
     """
     if not isinstance(name, str) or not 0 < len(name) <= NAME_LENGTH_MAX or _SURROGATE.search(name):
         raise ConfigError(
-            f"the name of {what} is a text of 1 to {NAME_LENGTH_MAX} characters, not {name!r:.80}"
+            f"the name of {what} must be a string of 1 to {NAME_LENGTH_MAX} characters, got {name!r:.80}"
         )
     return name

@@ -113,7 +113,7 @@ async def read(cluster: ClusterClient, place: TopicPartition, note: Callable[[Re
                 deadline = Deadline(CALL_TIMEOUT_S, asyncio.get_running_loop().time)
             elif deadline.over():
                 raise RequestTimeout(
-                    f"the results of the run cannot be read: a transaction in {place.topic!r} has not ended "
-                    f"for {CALL_TIMEOUT_S:g} s",
+                    f"cannot read the results of the run: a transaction in {place.topic!r} has not ended "
+                    f"within {CALL_TIMEOUT_S:g} s",
                     indeterminate=False,
                 )

@@ -44,7 +44,9 @@ async def results_of(cluster: ClusterClient, run: str) -> dict[str, Kept]:
         try:
             await read(cluster, TopicPartition(TOPIC, _partition_of(run)), note)
         except PermissionDenied as error:
-            log.warning("run %r begins without what an earlier release may have kept: %s", run, error.message)
+            log.warning(
+                "run %r starts without any results stored by an earlier release: %s", run, error.message
+            )
             return {}
     return found
 

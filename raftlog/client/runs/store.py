@@ -154,15 +154,17 @@ class RunStore:
         head = found.head
         if head is not None and head.run != run:
             raise ConfigError(
-                f"topic {topic.name!r} has the results of run {head.run!r}, not of {run!r}",
+                f"topic {topic.name!r} holds the results of run {head.run!r}, not of {run!r}",
                 hint="give the run another name",
             )
         is_first = self._renewed_at is None
         if head is not None and not is_first and head.program != self._head.program:
-            raise ProducerFenced(f"another program has had run {run!r} meanwhile")
+            raise ProducerFenced(f"another program has opened run {run!r} in the meantime")
         if await topics.start_of(cluster, topic) > found.head_offset or (head is not None and head.has_ended):
             await topics.delete(cluster, topic)
-            raise UnknownTopic(f"topic {topic.name!r} was spent, and is made anew")
+            raise UnknownTopic(
+                f"topic {topic.name!r} belonged to an expired or ended run, and will be recreated"
+            )
         if is_first and head is not None:
             self.kept, self._moved = found.kept, []
             self._head = msgspec.structs.replace(self._head, retention_ms=head.retention_ms)
@@ -183,8 +185,8 @@ class RunStore:
             self._sweep = cluster.spawn(topics.sweep(cluster, names - {self.topic_name}))
 
     async def _renew(self, changes: Changes, deadline: Deadline) -> None:
-        assert self._producer is not None, "the run was taken over"
-        assert self._topic is not None, "and loaded"
+        assert self._producer is not None, "the run must be taken over first"
+        assert self._topic is not None, "the run must be loaded first"
         began = asyncio.get_running_loop().time()
         kept = dict(self.kept)
         _apply(changes, kept)
@@ -198,7 +200,7 @@ class RunStore:
         await topics.delete_before(self._cluster, self._topic, (await head).offset)
 
     async def _append(self, changes: Changes, deadline: Deadline) -> None:
-        assert self._producer is not None, "the run was taken over"
+        assert self._producer is not None, "the run must be taken over first"
         async with self._producer.transaction() as transaction:
             await self._send(transaction, changes)
             await _commit(transaction, deadline)
@@ -235,7 +237,7 @@ class RunStore:
                 await self._renew({}, Deadline(topics.TIDY_S, asyncio.get_running_loop().time))
                 await topics.delete(self._cluster, topic)
         except (RaftlogError, TimeoutError) as error:
-            log.info("the topic of run %r stays for now: %r", self._head.run, error)
+            log.info("could not delete the topic of run %r yet: %r", self._head.run, error)
         self._has_head = False
 
     async def _close_producer(self) -> None:

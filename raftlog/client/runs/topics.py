@@ -109,7 +109,7 @@ async def sweep(cluster: ClusterClient, names: Iterable[str]) -> None:
             if start > 0 and start == await finder.find(topic.partitions[0], OFFSET_LATEST):
                 await delete(cluster, topic)
         except RaftlogError as error:
-            log.debug("topic %r is left to others: %s", topic.name, error)
+            log.debug("could not check or delete run topic %r: %s", topic.name, error)
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(TIDY_S):

@@ -89,10 +89,10 @@ def test_a_short_outage_misses_nothing():
     [
         (schedule(), "either"),
         (schedule("* * * * *", every_ms=1000), "either"),
-        (schedule(every_ms=-1000), "from a second"),
+        (schedule(every_ms=-1000), "from 1 second"),
         (schedule(every_ms=2**62), "366 days"),
-        (schedule(zone="Europe/Berlin", every_ms=1000), "no time zone"),
-        (schedule(every_ms=1000, missed_max=1001), "at most 1000"),
+        (schedule(zone="Europe/Berlin", every_ms=1000), "cannot have a time zone"),
+        (schedule(every_ms=1000, missed_max=1001), "from 0 to 1000"),
         (schedule("* * * * * *"), "five fields"),
         (schedule("@daily"), "five fields"),
         (schedule("61 * * * *"), "bad minute"),
@@ -100,7 +100,7 @@ def test_a_short_outage_misses_nothing():
         (schedule("0 0 */20 * 1L"), "50 years"),
         (schedule("1," * 300 + "1 * * * *"), "500 characters"),
         *(
-            (schedule("* * * * *", zone), "no time zone")
+            (schedule("* * * * *", zone), "does not know the time zone")
             for zone in ("", "Berlin", "Europe", "localtime", "../UTC", "Europe/Berlin\0")
         ),
     ],

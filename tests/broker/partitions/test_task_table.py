@@ -14,7 +14,7 @@ def test_a_task_leaves_its_place_only_by_a_move_of_the_table(start):
         table = TaskTable()
         table.move(Runs([(0, 3)]), start)
         if to not in MOVES[start]:
-            with pytest.raises(AssertionError, match="no such move"):
+            with pytest.raises(AssertionError, match="invalid task state transition"):
                 table.move(Runs.of([1]), to)
             continue
         table.move(Runs.of([1]), to)

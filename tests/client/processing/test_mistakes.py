@@ -67,5 +67,7 @@ def test_wrong_arguments(caplog):
             world.run(start(TOPIC, OTHER, lambda key, value: value))
         with pytest.raises(UnknownTopic):
             world.run(start("nowhere", "nowhere", upper))
-    assert "processes its own outputs" in caplog.text
-    assert "a worker of log.process ends: there is no topic" in caplog.text, "for who does not wait for it"
+    assert "will process its own outputs" in caplog.text
+    assert "a log.process worker stopped with an error: there is no topic" in caplog.text, (
+        "for who does not wait for it"
+    )

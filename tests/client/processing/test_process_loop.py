@@ -255,7 +255,7 @@ def test_millions_of_dead_letters_do_not_fill_the_log(caplog: pytest.LogCaptureF
         assert world.process(never, retries=0).dead_letters == 1100
     lines = [each.getMessage() for each in caplog.records if "a dead letter" in each.getMessage()]
     assert len(lines) == 12
-    assert "number 1000 of this worker" in lines[-1]
+    assert "number 1000 for this worker" in lines[-1]
 
 
 def test_an_output_that_cannot_be_written_is_a_dead_letter_too() -> None:
@@ -627,7 +627,7 @@ def test_a_wrong_result_stops_the_loop_and_costs_no_record(order: str) -> None:
     with ProcessWorld() as world:
         world.fill(12)
         for made in ("text", {b"a": 1}, [b"fine", 7], Output("text"), Output(b"fine", key=7)):
-            with pytest.raises(InvalidRecord, match=r"offset 0 its function has returned .* of type"):
+            with pytest.raises(InvalidRecord, match=r"offset 0, the function returned .* of type"):
                 world.process(lambda _, made=made: made, order=order)
         assert world.process(order=order).dead_letters == 0
         assert sorted(world.read(OTHER)) == expected(12)

@@ -210,7 +210,7 @@ def test_threads_that_begin_during_an_outage_wait_as_long_as_they_like(
         cluster.kill_broker(0)
         with cluster.log.queue("away") as queue:
             iterating = pool.submit(list, queue)
-            until("it has tried in vain", lambda: "waits for brokers" in caplog.text)
+            until("it has tried in vain", lambda: "is waiting for the brokers" in caplog.text)
             assert queue.take(timeout=0) == []
         assert iterating.result(PATIENCE_S) == []
 
@@ -219,10 +219,10 @@ def test_wrong_arguments_are_named(log: Log) -> None:
     log.create_topic("wrong")
     soon: Any = "soon"
     with log.queue("wrong") as queue:
-        with pytest.raises(ConfigError, match="count=0 "):
+        with pytest.raises(ConfigError, match="count must be a positive integer, got 0"):
             queue.take(0)
         for wait in (queue.flush, partial(queue.result, "0-0-0")):
-            with pytest.raises(ConfigError, match="timeout='soon'"):
+            with pytest.raises(ConfigError, match="timeout must be a number of seconds, got 'soon'"):
                 wait(timeout=soon)
 
 
@@ -282,7 +282,7 @@ def test_an_error_of_the_queue_itself_reaches_whoever_waits(
     log.create_topic("broken")
     with log.queue("broken") as queue:
         monkeypatch.setattr(queue._core, "collect", lambda: 1 / 0)
-        with pytest.raises(RaftlogError, match="cannot go on: ZeroDivisionError"):
+        with pytest.raises(RaftlogError, match="cannot continue after an internal error: ZeroDivisionError"):
             queue.take()
         monkeypatch.undo()
 

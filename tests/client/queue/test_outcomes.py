@@ -302,7 +302,7 @@ def test_no_id_pushes_out_that_of_a_task_that_waits(world, monkeypatch):
     monkeypatch.setattr(own_ids, "_RESERVE", 1)
     for number in range(5):
         world.put(b"x", id=f"id-{number}")
-    with pytest.raises(ConfigError, match="no room"):
+    with pytest.raises(ConfigError, match="cannot track another task id"):
         world.put(b"x", id="id-5")
     world.put(b"x", id="id-0")
     assert on_queue(world, lambda queue: queue.cancel("id-0"))

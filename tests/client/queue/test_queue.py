@@ -358,9 +358,9 @@ def test_values_and_results_are_objects_with_a_serde(world: QueueWorld) -> None:
 def test_a_batch_with_a_wrong_value_puts_nothing(world: QueueWorld) -> None:
     async def use() -> None:
         async with world.log("main") as log, log.queue(TOPIC) as queue:
-            with pytest.raises(InvalidRecord, match="a task is bytes, not int"):
+            with pytest.raises(InvalidRecord, match="a task must be bytes, got int"):
                 await queue.put_many([b"first", 2])
-            with pytest.raises(InvalidRecord, match="2 tasks have 1 keys"):
+            with pytest.raises(InvalidRecord, match="got 2 tasks and 1 keys"):
                 await queue.put_many([b"first", b"second"], keys=[b"k"])
 
     world.run(use())
@@ -569,13 +569,15 @@ def test_what_nobody_can_do_is_refused(world: QueueWorld) -> None:
                 with pytest.raises(ConfigError):
                     await queue.result(wrong)  # type: ignore[arg-type]
             for missing in ("0-99-0", "77-0-0"):
-                with pytest.raises((UnknownTask, ConfigError, Exception), match=r"no task|no partition"):
+                with pytest.raises(
+                    (UnknownTask, ConfigError, Exception), match=r"does not exist in topic|no partition"
+                ):
                     await queue.status(missing)
             (task,) = await queue.take(1)
             for delay in (-1, float("nan"), float("inf"), 1e300, "soon", True):
-                with pytest.raises(ConfigError, match="delay="):
+                with pytest.raises(ConfigError, match="delay must be|delay="):
                     await queue.put(b"x", delay=delay)  # type: ignore[arg-type]
-                with pytest.raises(ConfigError, match="delay="):
+                with pytest.raises(ConfigError, match="delay must be|delay="):
                     task.retry(delay)  # type: ignore[arg-type]
             task.release()
             with pytest.raises(RequestTimeout, match="has not ended"):
@@ -859,5 +861,5 @@ def test_a_delay_may_have_a_unit(world):
 
 @pytest.mark.parametrize("given", [("abc",), ({"a": 1},), (["a", "b"], "xy")])
 def test_one_text_is_not_many_tasks(world, given):
-    with pytest.raises(InvalidRecord, match="not a list"):
+    with pytest.raises(InvalidRecord, match="must be a list"):
         world.use(lambda log: log.queue(TOPIC, serde=serde.json).put_many(*given))

@@ -137,7 +137,7 @@ def test_priorities_that_would_not_count_are_no_secret(world, caplog):
     with pytest.raises(ConfigError, match='order="priority"'):
         world.put(b"x", priority=1)
     for wrong in (101, 1.5, "high"):
-        with pytest.raises(ConfigError, match="whole number"):
+        with pytest.raises(ConfigError, match="priority must be an integer"):
             put_many(world, [b"x"], {"order": "priority"}, priority=wrong)
     put_many(world, [b"x", b"y"], {"order": "priority"}, priority=1)
     with caplog.at_level(logging.WARNING):

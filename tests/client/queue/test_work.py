@@ -52,7 +52,7 @@ def test_results_failures_and_how_many_run(world: QueueWorld) -> None:
             bad = await queue.put_many([b"exits", b"refused", b"text"])
             working = asyncio.ensure_future(queue.work(render, threads=3))
             assert [await queue.result(each) for each in good] == [b"SHAKY", *[b"CAT"] * 20]
-            for task_id, why in zip(bad, ["SystemExit", "no", "is bytes, not str"], strict=True):
+            for task_id, why in zip(bad, ["SystemExit", "no", "must be bytes, got str"], strict=True):
                 with pytest.raises(TaskFailed, match=why):
                     await queue.result(task_id)
             queue.stop()
@@ -180,11 +180,11 @@ def test_what_is_refused(world: QueueWorld) -> None:
     async def use() -> None:
         async with world.log("ann") as log:
             for arguments, why in [
-                (("render",), "cannot be called"),
-                ((lambda: None,), "has to take one argument"),
-                ((generator,), "is a generator"),
-                ((print, 0), "threads=0"),
-                ((print, 10**6), "threads=1000000 is more"),
+                (("render",), "must be callable"),
+                ((lambda: None,), "must take one argument"),
+                ((generator,), "must not be a generator"),
+                ((print, 0), "threads must be a positive integer, got 0"),
+                ((print, 10**6), "threads must be at most 10000, got 1000000"),
                 ((print, 1, -1), "negative"),
             ]:
                 with pytest.raises(ConfigError, match=why):

@@ -125,7 +125,7 @@ def test_an_error_of_the_queue_ends_the_work_unless_it_is_outlasted(log: Log, ca
             ending.work(print)
         threads = WorkThreads(queue, lambda task: b"done", 2, outlasts_errors=True)
         threads.start()
-        until("it says why", lambda: "next try" in caplog.text)
+        until("it says why", lambda: "retrying in" in caplog.text)
         log.create_topic("later")
         assert queue.result(queue.put(b""), PATIENCE_S) == b"done"
         threads.stop(PATIENCE_S)

@@ -82,7 +82,7 @@ def test_what_a_run_refuses(log: Log) -> None:
 
     with log.run("refused") as run:
         assert repr(run) == "<raftlog.Run 'refused'>"
-        with pytest.raises(SerializationError, match=r"returned a coroutine, .* ray\.get"):
+        with pytest.raises(SerializationError, match=r"got an awaitable coroutine.* ray\.get"):
             run.step("async", later)
         with pytest.raises(NotPicklable, match=r"call log\.run\(…\) where it is used"):
             run.__reduce__()

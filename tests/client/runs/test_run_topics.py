@@ -58,7 +58,7 @@ def test_the_results_of_one_user_are_not_another_s() -> None:
             with bob.run("bob-nightly") as run:
                 run.step("find", lambda: "bob's")
             assert bob.topics() == ["raftlog.runs.bob-nightly"]
-            with pytest.raises(PermissionDenied, match="a run needs create, read, write and delete"):
+            with pytest.raises(PermissionDenied, match="a run needs the create, read, write and delete"):
                 bob.run("ann-nightly")
             with pytest.raises(PermissionDenied), bob.consumer("raftlog.runs.ann-nightly") as consumer:
                 consumer.poll(10.0)
@@ -172,7 +172,7 @@ def test_a_run_has_only_its_own_results_and_each_once(world) -> None:
 
 @pytest.mark.parametrize("retention_ms", [0, 59_999, 1e9, True, 2**63])
 def test_what_is_no_retention(world, retention_ms) -> None:
-    with pytest.raises(ConfigError, match="retention_ms="):
+    with pytest.raises(ConfigError, match="retention_ms must be|retention_ms="):
         program(world, "any", retention_ms=retention_ms)
 
 

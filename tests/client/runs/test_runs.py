@@ -96,7 +96,7 @@ def test_runs_do_not_see_each_other_s_steps(world: RunWorld) -> None:
             for name in names:
                 async with log.run(name) as run:
                     found.append(await run.step("load", lambda: "again"))
-            with pytest.raises(ConfigError, match="has the results of run 'a b'"):
+            with pytest.raises(ConfigError, match="holds the results of run 'a b'"):
                 await log.run(topic_of("a b").removeprefix("raftlog.runs.")).step("load", int)
             return found
 
@@ -195,7 +195,7 @@ def test_steps_of_the_same_name(world: RunWorld) -> None:
         with pytest.raises(ValueError, match="once"):
             await run.step("load", fails_once)
         assert await run.step("load", fails_once) == "done", "what has failed may begin again"
-        with pytest.raises(ConfigError, match="has had a step 'load' already"):
+        with pytest.raises(ConfigError, match="already has a step named 'load'"):
             await run.step("load", fails_once)
         await run.forget("load")
         assert await run.step("load", lambda: "anew") == "anew"
@@ -209,7 +209,7 @@ def test_steps_of_the_same_name(world: RunWorld) -> None:
 
 def test_what_cannot_be_kept(world: RunWorld) -> None:
     async def work(run: Run) -> None:
-        with pytest.raises(SerializationError, match="the result of step 'object', a object"):
+        with pytest.raises(SerializationError, match="the result of step 'object', of type object"):
             await run.step("object", object)
         with pytest.raises(RecordTooLarge, match="the result of step 'large' is too large"):
             await run.step("large", lambda: "x" * (9 << 20))
