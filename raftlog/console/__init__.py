@@ -37,9 +37,9 @@ To add a page called "Greetings":
 3. Add the module to the console's import layers in ``pyproject.toml``, and test it in ``tests/console`` with
    the ``browser`` fixture. For an example, see commit fc09ce0, which adds three pages.
 
-To let a page change the cluster, write an action in ``actions/``, register it in ``acting.ACTIONS``, and open
-its dialog with ``act`` from ``static/action.js``. ``tests/console/test_actions.py`` runs both the action and
-its equivalent shell command, and compares their effects.
+To let a page change the cluster, write an action in ``actions/``, add it to ``ACTIONS`` in ``acting.py``, and
+open its dialog with ``act`` from ``static/action.js``. ``tests/console/test_actions.py`` runs both the action
+and its equivalent shell command, and compares their effects.
 
 The modules form layers, and each imports only from the layers below it. From top to bottom: ``server``; the
 pages, ``acting`` and ``guard``; ``actions``; helpers shared by pages, such as ``listing`` and ``site``;
@@ -83,7 +83,9 @@ def start(
         NotRunning, ConnectionLost: ``log`` is None and no cluster was found.
     """
     if find_spec("aiohttp") is None:
-        raise ConfigError("the console needs one more package: pip install 'raftlog[console]'")
+        raise ConfigError(
+            "the console requires aiohttp, which is not installed: pip install 'raftlog[console]'"
+        )
     import raftlog
     from raftlog.console.server import Console
 

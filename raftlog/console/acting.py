@@ -57,9 +57,12 @@ async def run(request: web.Request) -> web.Response:
     site, action = request.app[SITE], await _action(request)
     found = await action.plan(site)
     if request.query.get("seal") != found.seal:
-        raise ConfigError("nothing was done, because it would not be what was shown: look at it again")
+        raise ConfigError(
+            "nothing was done, because the effect of this action has changed since it was shown: review "
+            "it again"
+        )
     if found.asks and request.query.get("typed") != found.asks:
-        raise ConfigError(f"nothing was done: type {found.asks!r} to confirm it")
+        raise ConfigError(f"nothing was done: type {found.asks!r} to confirm")
     try:
         return answer({"said": await action.run(site)})
     finally:  # a failed action may still have been partly applied
@@ -69,5 +72,5 @@ async def run(request: web.Request) -> web.Response:
 async def _action(request: web.Request) -> Action:
     name = request.match_info["action"]
     if name not in ACTIONS:
-        raise ConfigError(f"there is no action {name[:40]!r}")
+        raise ConfigError(f"unknown action {name[:40]!r}")
     return await told(request, ACTIONS[name])

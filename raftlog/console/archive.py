@@ -33,7 +33,7 @@ async def archive(request: web.Request) -> web.Response:
     url = next(filter(None, urls), None)
     if url is None and unsaved_s(cluster) is None:
         if all(each.state == "lost" for each in cluster.brokers):
-            raise ConnectionLost("no broker says whether there is an archive")
+            raise ConnectionLost("cannot tell whether the cluster has an archive, because no broker responds")
         # Brokers hide the archive from users who may not describe the cluster. This request needs the same
         # permission, so such a user gets PermissionDenied instead of being told that there is no archive.
         await site.answers.get("security", KEPT_S, site.log.describe_security)

@@ -29,7 +29,7 @@ async def broker(request: web.Request) -> web.Response:
     seen, number = await request.app[SITE].look(), parse_number(request.match_info["broker"], "broker")
     found = next((each for each in seen.cluster.brokers if each.id == number), None)
     if found is None:
-        raise ConfigError(f"there is no broker {number}")
+        raise ConfigError(f"broker {number} does not exist")
     mine = [row for row in replica_rows(seen) if row.replica.broker == number]
     of_topics = [row.replica for row in mine if row.topic]
     shown = [row for row in mine if row.topic or not row.replica.is_well]

@@ -254,7 +254,7 @@ def _target(request: web.Request, topic: str) -> ResetTo:
             place = (topic, number(request, "partition", 0, lowest=0))
             return {place: number(request, "offset", 0, lowest=0)}
         case to:
-            raise ConfigError(f"to={to!r} is not earliest, latest, time or offset")
+            raise ConfigError(f"to must be earliest, latest, time or offset, got {to!r}")
 
 
 @routes.post("/api/group/reset")

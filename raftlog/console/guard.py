@@ -73,21 +73,21 @@ def guard(token: str) -> Middleware:
 def _refusal(request: web.Request, token: str) -> tuple[int, str] | None:
     """Return the HTTP status and the reason for rejecting the request, or None if it is allowed."""
     if _host_of(request) not in HOSTS:
-        return 403, "the console answers as 127.0.0.1 and localhost only"
+        return 403, "the console must be opened as 127.0.0.1 or localhost"
     origin = request.headers.get("Origin")
     if origin is not None and origin != f"http://{request.host}":
-        return 403, "the console answers its own pages only"
+        return 403, "the console does not accept requests from other origins"
     if not request.path.startswith(_API):
         return None
     given = request.headers.get("Authorization", "").removeprefix("Bearer ")
     if not hmac.compare_digest(given.encode(errors="surrogateescape"), token.encode()):
         return (
             401,
-            "it lacks the token, or the console was started anew: open the address that it has printed",
+            "the token is missing, or the console has been restarted: open the URL that the console printed",
         )
     only_reads = request.method in ("GET", "HEAD") or request.path.startswith(PLANS)
     if not only_reads and not request.app[SITE].may_write:
-        return 403, "this console only reads; `raftlog console --write` may also change things"
+        return 403, "this console is read-only: start it with `raftlog console --write` to make changes"
     return None
 
 

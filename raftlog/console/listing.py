@@ -49,7 +49,7 @@ def page_of(
     if sort:
         by = sorts.get(sort.removeprefix("-"))
         if by is None:
-            raise ConfigError(f"there is no sort={sort!r}, only {', '.join(sorts)}")
+            raise ConfigError(f"sort must be one of {', '.join(sorts)}, got {sort!r}")
         known = [row for row in found if by(row) is not None]
         unknown = [row for row in found if by(row) is None]
         found = sorted(known, key=by, reverse=sort.startswith("-")) + unknown
@@ -92,5 +92,5 @@ def parse_number(text: str, name: str, lowest: int = 0, highest: int = OFFSET_MA
     is_number = digits.isascii() and digits.isdecimal() and len(digits) <= _DIGITS_MAX
     if not is_number or not lowest <= int(digits) <= highest:
         shown = text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}…"
-        raise ConfigError(f"{name}={shown!r} is not a number from {lowest} to {highest}")
+        raise ConfigError(f"{name} must be an integer from {lowest} to {highest}, got {shown!r}")
     return int(digits)

@@ -69,7 +69,7 @@ async def records(request: web.Request) -> web.StreamResponse:
     if name:
         scan = site.scans.pop(name, None)
         if scan is None:
-            raise ConfigError("this search was too long ago to go on with: start it again")
+            raise ConfigError("this search has expired and cannot be resumed: start it again")
     else:
         views, wanted, hidden = await _partitions(site, query), _filter(query), flag(request, "hidden")
         cluster, begin = cluster_of(site.log), query.get("from", "end")
@@ -77,7 +77,7 @@ async def records(request: web.Request) -> web.StreamResponse:
             return await _stream(request, _following(follow(cluster, views, wanted, hidden, _SEARCHER)))
         order = query.get("order", "newest" if begin == "end" else "oldest")
         if order not in ("newest", "oldest"):
-            raise ConfigError(f"order={order!r} is neither newest nor oldest")
+            raise ConfigError(f"order must be newest or oldest, got {order!r}")
         scan = Scan(cluster, wanted, order == "newest", hidden, _SEARCHER)
         await scan.begin(views, *_begin(begin))
         name = secrets.token_urlsafe(9)
@@ -116,7 +116,7 @@ async def _record(request: web.Request) -> Record:
     frames, _ = await OffsetFinder(cluster_of(site.log), READ_UNCOMMITTED).read_at(view, offset, 1)
     found = record_at(frames, offset)
     if found is None:
-        raise OffsetOutOfRange(f"{view} has no record at offset {offset}: it may have been deleted meanwhile")
+        raise OffsetOutOfRange(f"{view} has no record at offset {offset}: the record may have been deleted")
     return found
 
 
@@ -206,6 +206,6 @@ def _begin(given: str) -> tuple[int | None, int | None]:
         place = parse_number(given.removeprefix("@"), "from")
     except ConfigError:
         raise ConfigError(
-            f"from={given[:40]!r} is neither start, end, an offset nor @MS since 1970"
+            f"from must be start, end, an offset, or @ followed by a Unix time in ms, got {given[:40]!r}"
         ) from None
     return (None, place) if given.startswith("@") else (place, None)

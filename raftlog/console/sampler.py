@@ -146,8 +146,8 @@ class Sampler:
             except RaftlogError as error:
                 self.trouble = error.message
             except Exception as error:
-                logger.exception("the console cannot look at the cluster")
-                self.trouble = f"the console cannot look at the cluster ({type(error).__name__}: {error})"
+                logger.exception("the console failed to poll the cluster")
+                self.trouble = f"the console failed to poll the cluster ({type(error).__name__}: {error})"
             else:
                 self.trouble = ""
         self._looked.set()

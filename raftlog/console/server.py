@@ -227,7 +227,10 @@ def _write_way_in(url: str) -> Path:
             with os.fdopen(number, "w") as file:
                 file.write(page)
             return Path(name)
-    raise ConfigError("no folder can be written, so the browser is not opened: use --no-open")
+    raise ConfigError(
+        "cannot open the browser, because neither the home nor the temporary directory is writable: use "
+        "--no-open"
+    )
 
 
 def _listen(port: int) -> socket.socket:
@@ -240,6 +243,6 @@ def _listen(port: int) -> socket.socket:
     except (OSError, OverflowError) as error:
         listening.close()
         raise ConfigError(
-            f"port {port} cannot be used ({error}): name another one, or 0 for any that is free"
+            f"cannot listen on port {port} ({error}): choose another port, or 0 for any free port"
         ) from error
     return listening

@@ -13,8 +13,8 @@ import msgspec
 from raftlog.config import Settings
 from raftlog.units import say_setting
 
-_STORED: Final = "A setting of Kafka's that is stored and shown, and changes nothing."
-_UNKNOWN: Final = "A setting of a newer release."
+_STORED: Final = "A Kafka setting that raftlog stores and shows, but that has no effect."
+_UNKNOWN: Final = "A setting from a newer release of raftlog."
 
 
 class SettingRow(msgspec.Struct, frozen=True):

@@ -61,7 +61,7 @@ class Site:
         """
         seen = await self.sampler.sample()
         if seen is None:
-            raise ConnectionLost("no broker has answered yet")
+            raise ConnectionLost("no broker has responded yet")
         return seen
 
 
@@ -87,6 +87,8 @@ async def told(request: web.Request, kind: type[Wish]) -> Wish:
         return msgspec.json.decode(await request.read(), type=kind)
     except web.HTTPRequestEntityTooLarge:
         limit = say_size(request.client_max_size)
-        raise ConfigError(f"the console takes up to {limit} at once; `raftlog produce` takes more") from None
+        raise ConfigError(
+            f"the console accepts requests of up to {limit}: use `raftlog produce` for larger records"
+        ) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"the console does not understand this request: {error}") from error
+        raise ConfigError(f"invalid request body: {error}") from error

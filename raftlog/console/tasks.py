@@ -85,7 +85,7 @@ async def _in_time(looking: Awaitable[T]) -> T:
             return await looking
     except TimeoutError as error:
         raise RequestTimeout(
-            f"the search takes more than {TIMEOUT_S:g}s; the command line has no such limit"
+            f"the search timed out after {TIMEOUT_S:g}s: use the command line, which has no time limit"
         ) from error
 
 

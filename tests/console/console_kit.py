@@ -78,5 +78,8 @@ def bury(log: Log, topic: str, values: list[bytes], reason: str = "no such codec
             (task,) = queue.take(timeout=PATIENCE_S)
             with contextlib.suppress(ValueError), task:
                 raise ValueError(reason)
-            until("it is dead", lambda: ids[-1] in [each.task for each in log.dead_letters(topic)])
+            until(
+                "the task is dead-lettered",
+                lambda: ids[-1] in [each.task for each in log.dead_letters(topic)],
+            )
     return ids

@@ -302,10 +302,12 @@ def test_a_topic_is_deleted_only_by_its_name_and_as_it_was_shown(cluster, writer
     log.delete_topic("precious")
     log.create_topic("precious")
     status, answer = writer.do("delete-topic", wish, plan["seal"], "precious")
-    assert (status, "would not be what was shown" in answer["message"]) == (400, True)
+    assert (status, "has changed since it was shown" in answer["message"]) == (400, True)
     assert "precious" in log.topics()
     writer.act("delete-topic", **wish)
-    assert writer.get("topics?search=precious")["rows"] == [], "the next page shows it at once"
+    assert writer.get("topics?search=precious")["rows"] == [], (
+        "the next response must already show the deletion"
+    )
 
 
 @pytest.mark.parametrize(
@@ -351,7 +353,7 @@ def test_a_task_that_another_has_revived_is_not_put_a_second_time(cluster, write
         (task,) = queue.take(timeout=PATIENCE_S)
         with suppress(ValueError), task:
             raise ValueError("no such codec")
-    until("it is dead", lambda: log.dead_letters("twice"))
+    until("the task is dead-lettered", lambda: log.dead_letters("twice"))
     plan = writer.plan("retry-task", **wish)
     log.retry_dead_letters("twice", "all")
     assert writer.do("retry-task", wish, plan["seal"])[0] == 400
@@ -368,7 +370,7 @@ def test_a_dialog_that_cancels_a_task_removes_no_dead_letter(cluster, writer: Br
         (task,) = queue.take(timeout=PATIENCE_S)
         with suppress(ValueError), task:
             raise ValueError("no such codec")
-    until("it is dead", lambda: log.dead_letters("meanwhile"))
+    until("the task is dead-lettered", lambda: log.dead_letters("meanwhile"))
     assert writer.do("remove-task", wish, plan["seal"])[0] == 400
     assert log.dead_letters("meanwhile")
 
@@ -377,7 +379,7 @@ def test_a_new_quota_names_the_limits_that_stay(cluster, browser: Browser) -> No
     """The dialog's empty fields read "no limit", so the plan must say which existing limits are kept."""
     cluster.log.set_quota({"consumer_byte_rate": "1MB", "producer_byte_rate": "1MB"}, client_id="etl")
     says = browser.plan("set-quota", client_id="etl", limits={"producer_byte_rate": "2MB"})["says"]
-    assert says.endswith("There is such a quota already, which keeps its consumer_byte_rate.")
+    assert says.endswith("This quota already exists, and will keep its consumer_byte_rate.")
 
 
 def test_a_change_that_fails_half_way_says_what_was_done(cluster, writer: Browser) -> None:
@@ -405,17 +407,19 @@ def test_what_consumers_do_not_get_is_not_sent_again(cluster, browser: Browser) 
         transaction.send("aborted", b"x").result(PATIENCE_S)
         assert browser.ask("/api/plan/send-again", "POST", wish)[0] == 400
         transaction.abort()
-    until("it has ended", lambda: not cluster.log.open_transactions("aborted"))
+    until("the transaction has ended", lambda: not cluster.log.open_transactions("aborted"))
     assert browser.ask("/api/plan/send-again", "POST", wish)[0] == 400
 
 
 def test_the_first_permission_and_mistyped_names_are_pointed_out(cluster, browser: Browser) -> None:
     cluster.log.create_topic("orders")
-    until("it is seen", lambda: browser.get("topics?search=orders")["rows"])
+    until("the console lists the topic", lambda: browser.get("topics?search=orders")["rows"])
     wish = {"permission": "allow", "user": "ann", "operations": "read", "resource": "topic", "name": "odrers"}
     plan = browser.plan("add-permission", **wish)
     assert "this is the first ACL" in plan["warnings"][0]
-    assert plan["says"] == "There is no user 'ann' yet. There is no topic 'odrers' yet; there is 'orders'."
+    assert (
+        plan["says"] == "There is no user 'ann' yet. There is no topic 'odrers' yet. Did you mean 'orders'?"
+    )
 
 
 @pytest.mark.parametrize("path", ["/api/plan/create-topic", "/api/do/create-topic"])

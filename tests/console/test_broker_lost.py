@@ -46,7 +46,7 @@ def test_it_says_why_replicas_are_behind_and_its_counts_agree() -> None:
         cluster.log.commit_offsets("billing", {("orders", 0): 0})  # this creates 8 internal partitions
         cluster.kill_broker(2)
         until(
-            "others lead",
+            "the other brokers lead all partitions",
             lambda: sum(each["leaders"] for each in browser.get("overview")["brokers"][:2]) == 12,
         )
         seen = browser.get("overview")

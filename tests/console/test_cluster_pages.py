@@ -48,7 +48,10 @@ def test_the_archive_and_the_settings_of_a_broker_are_shown(tmp_path: Path) -> N
     with LocalCluster(config=config) as cluster, raftlog.console(cluster.log) as console:
         browser = Browser(console)
         cluster.log.create_topic("orders", config={"flush": "archive"})
-        until("it has a cut", lambda: (seen := browser.get("archive"))["is_exact"] and seen["waiting_topics"])
+        until(
+            "the archive has a cut",
+            lambda: (seen := browser.get("archive"))["is_exact"] and seen["waiting_topics"],
+        )
         seen = browser.get("archive")
         assert seen["url"].startswith(tmp_path.as_uri())
         assert (seen["problems"], seen["brokers"][0]["fault"], bool(seen["history"])) == ([], "", True)

@@ -51,9 +51,11 @@ def test_it_changes_only_what_its_user_may() -> None:
             assert log.topics() == ["orders"]
             assert log.describe_topic("orders").partitions[0].records == 0
             assert browser.ask("/api/access/users")[0] == 403
-            assert browser.ask("/api/archive")[0] == 403, "it does not say that there is none"
+            assert browser.ask("/api/archive")[0] == 403, (
+                "the console must not claim that there is no archive"
+            )
             log.allow("ann", "describe", "cluster")
-            until("it may see the broker", lambda: browser.get("brokers/0")["free_bytes"])
+            until("the user can see the broker", lambda: browser.get("brokers/0")["free_bytes"])
             assert browser.get("brokers/0")["settings"] is None
             log.allow("ann", "describe-configs", "cluster")
-            until("it may see its settings", lambda: browser.get("brokers/0")["settings"])
+            until("the user can see the broker's settings", lambda: browser.get("brokers/0")["settings"])

@@ -49,15 +49,15 @@ def test_dead_letters_are_counted_wherever_their_queue_is_shown(
             len(writer.get("dead-letters?topic=clips")["rows"]),
         ]
 
-    until("all places count them", lambda: counts() == [3] * 5)
+    until("every page counts the dead letters", lambda: counts() == [3] * 5)
     listed = writer.get("dead-letters?topic=clips")["rows"][1]
     assert (listed["task"], listed["reason"]) == (failed[1], "ValueError: no such codec")
     assert listed["value"]["is_cut"]
     assert "is_cut" not in writer.get(f"dead-letter?topic=clips&id={listed['id']}")["value"]
     assert writer.get(f"task?topic=clips&id={failed[1]}")["letter"] == listed["id"]
 
-    assert writer.act("revive-letters", topic="clips", letter=listed["id"]) == "1 dead letter is revived."
-    assert counts() == [2] * 5, "at once, and without the queue that notes it"
+    assert writer.act("revive-letters", topic="clips", letter=listed["id"]) == "1 dead letter was revived."
+    assert counts() == [2] * 5, "the counts must update at once, and omit the queue that tracks revivals"
     assert writer.get("topics?search=clips")["rows"][0]["lag"] == 1
     assert (
         writer.ask("/api/plan/revive-letters", "POST", {"topic": "clips", "letter": listed["id"]})[0] == 404

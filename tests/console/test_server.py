@@ -70,7 +70,7 @@ def test_no_process_shows_the_token(
         assert console.open_browser()
         (way_in,) = tmp_path.iterdir()
         assert opened == [way_in.as_uri()]
-        assert not way_in.name.startswith("."), "browsers in a sandbox do not see hidden files"
+        assert not way_in.name.startswith("."), "sandboxed browsers cannot read hidden files"
         assert way_in.stat().st_mode & 0o077 == 0
         assert f"url={console.url}" in way_in.read_text()
         assert console.url.partition("token=")[2] not in opened[0]

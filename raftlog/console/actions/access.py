@@ -42,7 +42,7 @@ class _WithPassword(Action, frozen=True):
 
     def _checked_password(self) -> str:
         if not self.password:
-            raise ConfigError("the password is empty")
+            raise ConfigError("the password must not be empty")
         return self.password
 
 
@@ -53,15 +53,15 @@ class AddUser(_WithPassword, frozen=True):
         parse_user(self.user)
         found = await site.log.describe_security()
         if self.user in found.users:
-            raise UserExists(f"there is a user {self.user!r} already")
-        says = "The command asks for the password."
+            raise UserExists(f"user {self.user!r} already exists")
+        says = "The command prompts for the password."
         if found.settings.login != "required":
-            says += " Others still get in without one, until logins are required."
+            says += " Logins are optional, so clients can still connect without a password."
         return Plan(site.shell.command("raftlog users add", [self.user]), says)
 
     async def run(self, site: Site) -> str:
         await site.log.add_user(self.user, self._checked_password())
-        return f"User {self.user} can log in."
+        return f"User {self.user} was added."
 
 
 class SetPassword(_WithPassword, frozen=True):
@@ -69,13 +69,15 @@ class SetPassword(_WithPassword, frozen=True):
 
     async def plan(self, site: Site) -> Plan:
         found = await _with_user(site, self.user)
-        mine = ["this console logs in with the old password, so start it anew afterwards"]
+        mine = ["this console logs in with the old password, so restart it afterwards"]
         command = site.shell.command("raftlog users passwd", [self.user])
-        return Plan(command, "The command asks for the password.", mine if _is_me(found, self.user) else [])
+        return Plan(
+            command, "The command prompts for the password.", mine if _is_me(found, self.user) else []
+        )
 
     async def run(self, site: Site) -> str:
         await site.log.set_password(self.user, self._checked_password())
-        return f"User {self.user} has a new password."
+        return f"The password of user {self.user} was changed."
 
 
 class RemoveUser(Action, frozen=True):
@@ -86,23 +88,23 @@ class RemoveUser(Action, frozen=True):
     async def plan(self, site: Site) -> Plan:
         found = await _with_user(site, self.user)
         left = sum(acl.principal == f"User:{self.user}" for acl in found.acls)
-        says = "This user cannot log in with a password any more."
+        says = "This user will no longer be able to log in with a password."
         if left:
-            says += f" The name keeps its {counted(left, 'permission')}."
+            says += f" The {counted(left, 'permission')} for this user name will be kept."
         is_me = _is_me(found, self.user)
-        warnings = ["this is you: the console logs in as this user"] if is_me else []
+        warnings = ["the console itself is logged in as this user"] if is_me else []
         command = site.shell.command("raftlog users remove", [self.user])
         return Plan(command, says, warnings, destroys=True, asks=self.user if is_me else "")
 
     async def run(self, site: Site) -> str:
         await site.log.remove_user(self.user)
-        return f"User {self.user} is removed."
+        return f"User {self.user} was removed."
 
 
 async def _with_user(site: Site, user: str) -> SecurityDescription:
     found = await site.log.describe_security()
     if user not in found.users:
-        raise UnknownUser(f"there is no user {user!r}")
+        raise UnknownUser(f"user {user!r} does not exist")
     return found
 
 
@@ -128,7 +130,7 @@ class AddPermission(Action, frozen=True):
 
     def _acls(self) -> tuple[Acl, ...]:
         if not self.operations:
-            raise ConfigError("choose at least one of the operations")
+            raise ConfigError("operations must not be empty: choose at least one")
         words = self.user, self.operations, self.resource, self.name or None
         host = self.host or ANY_HOST
         return parse_acls(Permission[self.permission.upper()], *words, prefix=self.prefix, host=host)
@@ -163,7 +165,7 @@ class RemovePermission(Action, frozen=True):
         for acl in found.acls:
             if describe_acl(acl) == self.sentence:
                 return acl
-        raise ConfigError(f"there is no permission {self.sentence!r}")
+        raise ConfigError(f"permission {self.sentence!r} does not exist")
 
     async def plan(self, site: Site) -> Plan:
         found = await site.log.describe_security()
@@ -185,7 +187,7 @@ class RemovePermission(Action, frozen=True):
 
     async def run(self, site: Site) -> str:
         await site.log.remove_acls([self._find(await site.log.describe_security())])
-        return "The permission is removed."
+        return "The permission was removed."
 
 
 def _doubt_user(principal: str, users: Collection[str]) -> list[str]:
@@ -201,7 +203,7 @@ def _doubt(kind: str, name: str, known: Collection[str]) -> list[str]:
     if name in known:
         return []
     close = difflib.get_close_matches(name, known, n=1)
-    return [f"There is no {kind} {name!r} yet{f'; there is {close[0]!r}' if close else ''}."]
+    return [f"There is no {kind} {name!r} yet.{f' Did you mean {close[0]!r}?' if close else ''}"]
 
 
 # -- quotas --------------------------------------------------------------------------------------------------
@@ -223,7 +225,7 @@ class _OfQuota(Action, frozen=True):
 
     def _whose(self) -> list[Option]:
         if self.user is None and self.client_id is None:
-            raise ConfigError("whose limits? Choose a user, a client id, or both")
+            raise ConfigError("a quota must apply to a user, a client id, or both: choose at least one")
         return [
             ("--user", parse_user(self.user)) if self.user else ("--each-user", self.user == ""),
             ("--client-id", self.client_id) if self.client_id else ("--each-client-id", self.client_id == ""),
@@ -258,15 +260,15 @@ class SetQuota(_OfQuota, frozen=True):
             if words
         ]
         if not commands:
-            raise ConfigError("give at least one of the limits")
+            raise ConfigError("limits must not be empty: enter at least one limit")
         doubts = _doubt_user(f"User:{self.user}", found.users) if self.user else []
         if kept := [name for name in self._present(found) if name not in numbers]:
-            doubts.append(f"There is such a quota already, which keeps its {' and '.join(kept)}.")
-        return Plan(" && ".join(commands), " ".join(["The limits hold on each broker.", *doubts]))
+            doubts.append(f"This quota already exists, and will keep its {' and '.join(kept)}.")
+        return Plan(" && ".join(commands), " ".join(["The limits apply to each broker separately.", *doubts]))
 
     async def run(self, site: Site) -> str:
         await site.log.set_quota(self._numbers(), user=self.user, client_id=self.client_id)
-        return "The quota is set."
+        return "The quota was set."
 
 
 class RemoveQuota(_OfQuota, frozen=True):
@@ -275,18 +277,18 @@ class RemoveQuota(_OfQuota, frozen=True):
     async def _limits(self, site: Site) -> dict[str, float]:
         present = self._present(await site.log.describe_security())
         if not present:
-            raise ConfigError("there is no quota of this user and client_id")
+            raise ConfigError("no quota exists for this user and client_id")
         return present
 
     async def plan(self, site: Site) -> Plan:
         command = site.shell.command("raftlog quotas remove", [], self._whose())
         await self._limits(site)
-        return Plan(command, "All of its limits end.", destroys=True)
+        return Plan(command, "All limits of this quota will be removed.", destroys=True)
 
     async def run(self, site: Site) -> str:
         ended = dict.fromkeys(await self._limits(site))
         await site.log.set_quota(ended, user=self.user, client_id=self.client_id)
-        return "The quota is removed."
+        return "The quota was removed."
 
 
 def _limit(name: str, text: str) -> float:
@@ -295,4 +297,4 @@ def _limit(name: str, text: str) -> float:
     try:
         return float(text)
     except ValueError:
-        raise ConfigError(f"{name}={text!r} is no number") from None
+        raise ConfigError(f"{name} must be a number, got {text!r}") from None

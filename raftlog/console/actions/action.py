@@ -45,7 +45,7 @@ class Action(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Raises:
             RaftlogError: The action is invalid, or is not possible in the cluster's current state.
         """
-        raise TypeError(f"{type(self).__name__} has no plan")
+        raise TypeError(f"{type(self).__name__} does not implement plan()")
 
     async def run(self, site: Site) -> str:
         """Perform the action, and return a sentence that tells the user what was done.
@@ -53,7 +53,7 @@ class Action(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Raises:
             RaftlogError: The brokers rejected the action or did not respond.
         """
-        raise TypeError(f"{type(self).__name__} cannot be run")
+        raise TypeError(f"{type(self).__name__} does not implement run()")
 
 
 def counted(number: int, what: str) -> str:

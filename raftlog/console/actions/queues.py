@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
 UNFINISHED: Final = ("waiting", "delayed", "running")
 _REPEATED: Final = {
-    "done": "this task is done, and will be done a second time",
-    "finished": "this task may be done or revived already, and is then done a second time",
+    "done": "this task has already succeeded, and will run a second time",
+    "finished": "this task may already have succeeded or been revived, and would then run a second time",
 }
 """The warning to show before a task is retried, by the task's state.
 
@@ -45,14 +45,14 @@ class RetryTask(_OfTask, frozen=True):
     async def plan(self, site: Site) -> Plan:
         found = await self._find(site)
         if found.state in UNFINISHED:
-            raise ConfigError(f"task {self.task!r} has not ended: it is {found.state}")
+            raise ConfigError(f"only a finished task can be retried, but task {self.task!r} is {found.state}")
         warnings = [_REPEATED[found.state]] if found.state in _REPEATED else []
-        says = "It becomes a new task, which is due at once and has all its attempts."
+        says = "The task will be enqueued as a new task, due immediately and with its attempt count reset."
         return Plan(self._command(site, "raftlog tasks retry"), says, warnings, subject=found.letter or "")
 
     async def run(self, site: Site) -> str:
         new = await site.log.retry_task(self.topic, self.task, self.group, source=self.source)
-        return f"Task {self.task} is put again, as {new}."
+        return f"Task {self.task} was enqueued again as {new}."
 
 
 class RemoveTask(_OfTask, frozen=True):
@@ -62,21 +62,29 @@ class RemoveTask(_OfTask, frozen=True):
         found = await self._find(site)
         if found.state not in UNFINISHED and found.letter is None:
             raise self._nothing()
-        says = "No worker gets this task any more." if found.letter is None else _GIVEN_UP
-        warnings = ["a worker has it now, and may have done a part of it"] if found.state == "running" else []
+        says = "This task will no longer be delivered to workers." if found.letter is None else _GIVEN_UP
+        warnings = (
+            ["a worker is running this task now, and may already have done part of the work"]
+            if found.state == "running"
+            else []
+        )
         command = self._command(site, "raftlog tasks remove")
         return Plan(command, says, warnings, destroys=True, subject=found.letter or "")
 
     async def run(self, site: Site) -> str:
         if not await site.log.remove_task(self.topic, self.task, self.group, source=self.source):
             raise self._nothing()
-        return f"Task {self.task} is removed."
+        return f"Task {self.task} was removed."
 
     def _nothing(self) -> ConfigError:
-        return ConfigError(f"task {self.task!r} has ended and has no dead letter: there is nothing to remove")
+        return ConfigError(
+            f"task {self.task!r} has finished and has no dead letter, so there is nothing to remove"
+        )
 
 
-_GIVEN_UP: Final = "What is removed cannot be revived any more. Its record stays until retention removes it."
+_GIVEN_UP: Final = (
+    "A removed dead letter can no longer be revived. Its record stays until retention deletes it."
+)
 
 
 class _OfLetters(Action, frozen=True):
@@ -103,8 +111,10 @@ class ReviveLetters(_OfLetters, frozen=True):
     """Enqueues dead letters again as new tasks, like ``raftlog dead-letters retry``."""
 
     async def plan(self, site: Site) -> Plan:
-        who = "Each one" if self.chosen == "all" else "It"
-        says = f"{who} becomes a new task of {self.topic}, which is due at once and has all its attempts."
+        who = "Each dead letter" if self.chosen == "all" else "The dead letter"
+        says = (
+            f"{who} will become a new task in {self.topic}, due immediately and with its attempt count reset."
+        )
         return Plan(await self._command(site, "raftlog dead-letters retry"), says)
 
     async def run(self, site: Site) -> str:
@@ -130,7 +140,9 @@ def _said(outcomes: Sequence[LetterOutcome], done: str) -> str:
     """Return a sentence that counts the revived or removed dead letters. Raise UnknownTask if any failed."""
     refused = [each for each in outcomes if each.refusal is not None]
     count = len(outcomes) - len(refused)
-    said = f"{counted(count, 'dead letter')} {'is' if count == 1 else 'are'} {done}"
+    said = f"{counted(count, 'dead letter')} {'was' if count == 1 else 'were'} {done}"
     if refused:
-        raise UnknownTask(f"{said}, and {len(refused)} not; {refused[0].letter}: {refused[0].refusal}")
+        raise UnknownTask(
+            f"{said}, but {len(refused)} failed, starting with {refused[0].letter}: {refused[0].refusal}"
+        )
     return f"{said}."

@@ -88,7 +88,7 @@ class SendAgain(Action, frozen=True):
         ).rows
         found = record_at(frames, offset) if is_read else None
         if found is None:
-            raise OffsetOutOfRange(f"{view} has no record at offset {offset} that consumers get")
+            raise OffsetOutOfRange(f"{view} has no record at offset {offset} that is visible to consumers")
         return found
 
     async def _content(self, site: Site) -> _Content:
@@ -101,7 +101,10 @@ class SendAgain(Action, frozen=True):
         place = f"{int(self.partition)}:{int(self.offset)}"
         read = site.shell.command("raftlog consume --json", [self.topic], [("-p", place)])
         write = site.shell.command("raftlog produce --json", [self.to], [("--by-key", self.to != self.topic)])
-        says = "The copy has the same key, value, headers and time. Consumers get it as a new record."
+        says = (
+            "The copy will have the same key, value, headers and timestamp. Consumers receive it as a "
+            "new record."
+        )
         return Plan(f"{read} | {write}", says, _check(to, content), _deletes(to, content))
 
     async def run(self, site: Site) -> str:
@@ -115,7 +118,7 @@ async def _topic(site: Site, name: str) -> TopicView:
 def _header(line: str) -> tuple[str, bytes]:
     name, equals, value = line.partition("=")
     if not equals or not name:
-        raise ConfigError(f"headers: the line {line[:40]!r} is not name=value")
+        raise ConfigError(f"headers must have one name=value per line, got {line[:40]!r}")
     return name, encode_pattern(value)
 
 
@@ -125,7 +128,7 @@ def _check(topic: TopicView, content: _Content) -> list[str]:
         partition_of(topic, content.partition)
     if is_compacted(topic.config) and content.key is None:
         raise ConfigError(f"topic {topic.name!r} is compacted, so each record needs a key")
-    return ["the topic is compacted, so this deletes the key for good"] if _deletes(topic, content) else []
+    return ["the topic is compacted, so this permanently deletes the key"] if _deletes(topic, content) else []
 
 
 def _deletes(topic: TopicView, content: _Content) -> bool:
@@ -141,7 +144,7 @@ def _doubt_json(value: bytes | None) -> list[str]:
         try:
             msgspec.json.decode(value, type=msgspec.Raw)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            return ["the value begins like JSON, but is none; it is sent as it is"]
+            return ["the value looks like JSON but is not valid JSON; it will be sent unchanged"]
     return []
 
 
@@ -173,4 +176,4 @@ def _text(data: bytes | None) -> str | dict[str, bytes] | None:
 async def _send(site: Site, topic: str, content: _Content) -> str:
     async with site.log.producer(delivery_timeout_ms=TIMEOUT_MS, max_block_ms=TIMEOUT_MS) as producer:
         written = await (await producer.send(topic, *content))
-    return f"The record is in {topic}, partition {written.partition}, at offset {written.offset:,}."
+    return f"The record was written to {topic}, partition {written.partition}, at offset {written.offset:,}."

@@ -66,13 +66,13 @@ class CreateTopic(_Shape, frozen=True):
         if self.topic in (await site.look()).topics:
             with contextlib.suppress(UnknownTopic):  # the topic was deleted after the last sample
                 await site.log.describe_topic(self.topic)
-                raise TopicExists(f"there is a topic {self.topic!r} already")
+                raise TopicExists(f"topic {self.topic!r} already exists")
         command = site.shell.command("raftlog topics create", [self.topic], self.options())
         return Plan(command, warnings=[doubt] if doubt else [])
 
     async def run(self, site: Site) -> str:
         await site.log.create_topic(self.topic, self.count or 1, self.factor or "auto", self.given)
-        return f"Topic {self.topic} is ready."
+        return f"Topic {self.topic} was created."
 
 
 class AlterTopic(_Shape, frozen=True):
@@ -80,11 +80,13 @@ class AlterTopic(_Shape, frozen=True):
 
     async def plan(self, site: Site) -> Plan:
         if not (self.settings or self.count or self.factor):
-            raise ConfigError("nothing is changed yet")
+            raise ConfigError("no changes have been entered yet")
         found = await site.log.describe_topic(self.topic)
         there = len(found.partitions)
         if self.count is not None and self.count < there:
-            raise ConfigError(f"topic {self.topic!r} has {there} partitions, and cannot have fewer")
+            raise ConfigError(
+                f"topic {self.topic!r} has {there} partitions, and that number cannot be reduced"
+            )
         grows = self.count is not None and self.count > there
         before, after = self._configs(found)
         losses = list(_losses(before, after))
@@ -92,7 +94,7 @@ class AlterTopic(_Shape, frozen=True):
         if after.doubt and after.doubt != before.doubt:
             warnings.append(after.doubt)
         if isinstance(self.factor, int) and any(self.factor < len(one.replicas) for one in found.partitions):
-            warnings.append("with fewer replicas, the topic may survive the loss of fewer brokers")
+            warnings.append("with fewer replicas, the topic may tolerate fewer broker failures")
         options = [
             *self.options(),
             *(("--reset", name) for name in self.settings if name not in self.given),
@@ -127,7 +129,7 @@ class AlterTopic(_Shape, frozen=True):
                 done.append(f"has {counted(self.count, 'partition')}")
             if self.factor is not None:
                 await log.set_replication(self.topic, self.factor)
-                done.append("gets its replicas in the background")
+                done.append("is having its replicas adjusted in the background")
         except RaftlogError as error:
             if not done:
                 raise
@@ -136,12 +138,12 @@ class AlterTopic(_Shape, frozen=True):
 
 
 _KEYS_MOVE = (
-    "most keys belong to other partitions afterwards, so their new records are not ordered with the old "
-    "ones; and a topic never has fewer partitions again"
+    "most keys will map to different partitions, so their new records will not be ordered with their old "
+    "ones. The number of partitions can never be reduced again"
 )
 _REMOVED = {
-    "retention_ms": "records that are older than {} are removed for good",
-    "retention_bytes": "the oldest records of a partition that has more than {} are removed for good",
+    "retention_ms": "records older than {} will be permanently deleted",
+    "retention_bytes": "the oldest records of any partition larger than {} will be permanently deleted",
 }
 
 
@@ -151,9 +153,9 @@ def _losses(before: TopicConfig, after: TopicConfig) -> Iterator[str]:
         if _limit(after, name) < _limit(before, name):
             yield text.format(say_setting(name, getattr(after, name)))
     if after.is_compacted and not before.is_compacted:
-        yield "compaction removes all records of a key but the newest, for good"
+        yield "compaction will permanently delete all but the newest record of each key"
     elif after.is_compacted and after.min_compaction_lag_ms < before.min_compaction_lag_ms:
-        yield "compaction removes the older records of a key sooner, for good"
+        yield "compaction will permanently delete the older records of each key sooner than it does now"
 
 
 def _limit(config: TopicConfig, name: str) -> float:
@@ -169,7 +171,7 @@ class DeleteTopic(Action, frozen=True):
     async def plan(self, site: Site) -> Plan:
         found, seen = await site.log.describe_topic(self.topic), await site.look()
         says = (
-            f"This deletes the topic with its {counted(sum(p.records for p in found.partitions), 'record')}."
+            f"This deletes the topic and its {counted(sum(p.records for p in found.partitions), 'record')}."
         )
         readers = [each.group for each in seen.readers.get(self.topic, [])]
         readers += [each.group for each in seen.queues_by_topic.get(self.topic, [])]
@@ -181,4 +183,4 @@ class DeleteTopic(Action, frozen=True):
 
     async def run(self, site: Site) -> str:
         await site.log.delete_topic(self.topic)
-        return f"Topic {self.topic} is deleted."
+        return f"Topic {self.topic} was deleted."

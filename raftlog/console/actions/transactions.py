@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raftlog.console.site import Site
 
 EPOCH_MAX: Final = 2**15 - 1
-_ONLY_EPOCH: Final = "nothing is aborted, and only the epoch of its producer ends"
+_ONLY_EPOCH: Final = "aborting only fences its producer by ending the current epoch"
 
 
 class AbortTransaction(Action, frozen=True):
@@ -31,7 +31,7 @@ class AbortTransaction(Action, frozen=True):
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)] = 0
 
     async def plan(self, site: Site) -> Plan:
-        says = "Readers of committed records will not see what the transaction has written."
+        says = "Consumers that read only committed records will not see the records of this transaction."
         if self.id is not None:
             found = await site.log.describe_transaction(self.id)
             command = site.shell.command("raftlog transactions abort", [self.id])
@@ -41,7 +41,10 @@ class AbortTransaction(Action, frozen=True):
                 return Plan(command, warnings=[f"{self.id} has no open transaction: {_ONLY_EPOCH}"])
             which = f"{found.producer_id} {found.epoch}"  # not start_ms, which can vary between responses
             return Plan(
-                command, f"{says} Its producer gets TransactionAborted.", destroys=True, subject=which
+                command,
+                f"{says} Its producer will get a TransactionAborted error.",
+                destroys=True,
+                subject=which,
             )
         options = [
             ("--topic", validate_topic_name(self.topic)),
@@ -60,4 +63,4 @@ class AbortTransaction(Action, frozen=True):
         else:
             producer_id = parse_number(self.producer_id, "producer_id")
             await site.log.abort_hanging_transaction(self.topic, self.partition, producer_id, self.epoch)
-        return "The transaction is aborted."
+        return "The transaction was aborted."

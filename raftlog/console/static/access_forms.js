@@ -5,9 +5,9 @@ import { h } from "./dom.js";
 
 // -- users ---------------------------------------------------------------------------------------------------
 
-/** A console that only reads does not ask for it. */
+/** Returns the password fields. A read-only console does not show them. */
 const passwords = (view) =>
-  view.mayWrite && row([["password", "Password"], ["again", "The same again"]].map(([name, label]) =>
+  view.mayWrite && row([["password", "Password"], ["again", "Repeat password"]].map(([name, label]) =>
     field(label, h("input", { type: "password", name, required: true, autocomplete: "new-password" }))));
 
 export function addUser(view, done) {
@@ -15,7 +15,7 @@ export function addUser(view, done) {
 }
 
 export function setPassword(view, done, user) {
-  act(view, { action: "set-password", title: `New password of ${user}`, does: "Change the password", done, fields: [passwords(view)], wish: () => ({ user }) });
+  act(view, { action: "set-password", title: `New password for ${user}`, does: "Change the password", done, fields: [passwords(view)], wish: () => ({ user }) });
 }
 
 export function removeUser(view, done, user) {
@@ -24,7 +24,7 @@ export function removeUser(view, done, user) {
 
 // -- permissions ---------------------------------------------------------------------------------------------
 
-/** Resource -> what can be done with it, as in raftlog/security/words.py. */
+/** The operations that apply to each resource type. Must match raftlog/security/words.py. */
 export const OPERATIONS = {
   "topic": ["read", "write", "create", "delete", "alter", "describe", "describe-configs", "alter-configs", "all"],
   "group": ["read", "delete", "describe", "describe-configs", "alter-configs", "all"],
@@ -39,16 +39,16 @@ export function addPermission(view, done) {
     action: "add-permission", title: "New permission", does: "Add the permission", done,
     fields: [
       row(
-        field("User", text("user", { required: true, placeholder: "a name, or everybody" })),
-        field("Permission", choice("permission", [["allow", "may"], ["deny", "may not"]])),
+        field("User", text("user", { required: true, placeholder: 'a user name, or "everybody"' })),
+        field("Permission", choice("permission", [["allow", "allow"], ["deny", "deny"]])),
       ),
       row(
         field("Resource", choice("resource", Object.keys(OPERATIONS).map((each) => [each, each]))),
-        field("Which", choice("which", [["named", "with the name"], ["prefix", "that begin with"], ["all", "all of them"]])),
+        field("Match", choice("which", [["named", "exact name"], ["prefix", "name prefix"], ["all", "all"]])),
         field("Name", text("name", { required: true })),
       ),
       h("fieldset", { class: "checks" }, h("legend", {}, "Operations"), EVERY.map((each) => check(each, each))),
-      field("From the address", text("host", { placeholder: "any" })),
+      field("Client address", text("host", { placeholder: "any" })),
     ],
     dress: (values, inputs) => {
       reveal(inputs.which, values.resource !== "cluster");
@@ -74,20 +74,20 @@ export function removePermission(view, done, sentence) {
 // -- quotas --------------------------------------------------------------------------------------------------
 
 export const LIMITS = [
-  { name: "producer_byte_rate", label: "Writes", unit: "/s", hint: "in a second, such as 10MB" },
-  { name: "consumer_byte_rate", label: "Reads", unit: "/s", hint: "in a second, such as 1GiB" },
-  { name: "request_percentage", label: "Time of a broker", unit: "%", hint: "in percent" },
+  { name: "producer_byte_rate", label: "Writes", unit: "/s", hint: "per second, such as 10MB" },
+  { name: "consumer_byte_rate", label: "Reads", unit: "/s", hint: "per second, such as 1GiB" },
+  { name: "request_percentage", label: "Request time", unit: "%", hint: "percent of a broker's time" },
 ];
 
-/** quota: the one to change; without it, a new one. */
+/** Opens the dialog that edits `quota`, or creates a new quota if it is null. */
 export function setQuota(view, done, quota = null) {
   const who = (name, label, first) => row(
-    field(label, choice(`which_${name}`, [["one", "with the name"], ["each", "each, for itself"], ["any", "any"]], first)),
+    field(label, choice(`which_${name}`, [["one", "by name"], ["each", "each one separately"], ["any", "any"]], first)),
     field("Name", text(name, { required: true, autofocus: first === "one", "aria-label": `${label}: name` })),
   );
   const whose = (values, name) => (quota ? quota[name] : { one: values[name], each: "", any: null }[values[`which_${name}`]]);
   act(view, {
-    action: "set-quota", title: quota ? `Quota of ${said(quota)}` : "New quota", does: "Set the quota", done,
+    action: "set-quota", title: quota ? `Quota for ${said(quota)}` : "New quota", does: "Set the quota", done,
     fields: [
       !quota && [who("user", "User", "one"), who("client_id", "Client id", "any")],
       row(LIMITS.map(({ name, label, hint }) => field(label, text(name, { value: quota?.limits[name] ?? "", placeholder: "no limit" }), hint))),
@@ -103,7 +103,7 @@ export function setQuota(view, done, quota = null) {
 
 export function removeQuota(view, done, quota) {
   const { user, client_id } = quota;
-  act(view, { action: "remove-quota", title: `Remove the quota of ${said(quota)}?`, does: "Remove the quota", done, wish: () => ({ user, client_id }) });
+  act(view, { action: "remove-quota", title: `Remove the quota for ${said(quota)}?`, does: "Remove the quota", done, wish: () => ({ user, client_id }) });
 }
 
 const said = ({ user, client_id }) =>

@@ -1,18 +1,20 @@
-// The dialog of every action (raftlog/console/actions): its fields, what it would do and by which command, and
-// the button that does it.
+// The dialog that all actions (raftlog/console/actions) share. It shows the input fields, a preview of the effect,
+// the equivalent shell command, and the button that runs the action.
 
 import { ask } from "./api.js";
 import { copyable, dialog, tell } from "./controls.js";
 import { h, update } from "./dom.js";
 
 /**
- * Opens the dialog of an action.
+ * Opens the dialog for an action. `settings` has these properties:
  *
- * action: its name in acting.py. title: of the dialog. does: the text of its button.
- * fields: elements with named inputs.
- * wish: (the inputs' values by name) => the action's fields. Passwords are added only when it is run.
- * dress: (values, inputs) => shows and hides fields that depend on others.
- * done: (wish) => called afterwards, unless the page was left.
+ * action: The action's name in acting.py.
+ * title: The dialog's title.
+ * does: The label of the confirm button.
+ * fields: Elements that contain named inputs.
+ * wish: (input values by name) => the action's request body. Passwords are added only when the action is run.
+ * dress: A callback (values, inputs) that shows or hides the fields that depend on other fields.
+ * done: A callback that gets the request body after the action has succeeded, unless the user has left the page.
  */
 export function act(view, settings) {
   new ActionDialog(view, settings);
@@ -21,9 +23,9 @@ export function act(view, settings) {
 class ActionDialog {
   constructor(view, { action, title, does, fields = [], wish = (values) => values, dress = () => {}, done = () => {} }) {
     Object.assign(this, { view, action, wish, dress, done });
-    this.found = null; // { plan, seal, wish } of what the fields say
-    this.problem = ""; // why there is none
-    this.failure = ""; // why it was not done
+    this.found = null; // { plan, seal, wish } for the current input
+    this.problem = ""; // why there is no plan for the current input
+    this.failure = ""; // why running the action failed
     this.planning = null;
     this.fields = h("fieldset", { class: "inputs", oninput: () => this.change() }, fields);
     this.shown = h("div", { class: "plan" });
@@ -31,7 +33,7 @@ class ActionDialog {
     this.question = h("span");
     this.confirmation = h("label", { class: "field confirmation", hidden: true }, this.question, this.typed);
     this.cancel = h("button", { type: "button", onclick: () => this.element.close() }, view.mayWrite ? "Cancel" : "Close");
-    // It may appear below the second half of the double click that has opened the dialog.
+    // Ignore the second click of a double click: the first may have opened this dialog under the pointer.
     this.go = h("button", { class: "main", hidden: !view.mayWrite, onclick: (event) => event.detail > 1 && event.preventDefault() }, does);
     this.form = h(
       "form",
@@ -48,7 +50,7 @@ class ActionDialog {
     return [...this.fields.elements].filter((each) => each.name);
   }
 
-  /** The values of the passwords, or of all other inputs. */
+  /** Returns the values of the password inputs if `arePasswords` is true, and otherwise of all other inputs. */
   values(arePasswords = false) {
     const chosen = this.inputs.filter((each) => (each.type === "password") === arePasswords);
     return Object.fromEntries(chosen.map((each) => [each.name, each.type === "checkbox" ? each.checked : each.value]));
@@ -60,18 +62,18 @@ class ActionDialog {
     this.plan();
   }
 
-  /** Asks for the plan, one request at a time, until it is that of what the fields say. */
+  /** Requests the action's plan, one request at a time, until the plan matches the current input. */
   plan() {
     this.isStale = true;
     this.planning ??= (async () => {
-      await null; // so that `planning` is known
+      await null; // yield, so that `this.planning` is assigned before this function can reset it
       while (this.isStale && this.element.open) {
         this.isStale = false;
         const wish = this.wish(this.values());
         const lacking = this.inputs.find((each) => each.type !== "password" && each.validity.valueMissing);
         try {
           this.found = lacking ? null : { ...(await this.view.post(`plan/${this.action}`, wish)), wish };
-          this.problem = lacking ? "The command appears here." : "";
+          this.problem = lacking ? "Fill in the required fields to see the command." : "";
         } catch (error) {
           [this.found, this.problem] = [null, error.message];
         }
@@ -85,14 +87,14 @@ class ActionDialog {
 
   show() {
     const plan = this.found?.plan;
-    const isFixed = !this.inputs.length; // so a problem is nothing that more typing mends
+    const isFixed = !this.inputs.length; // without inputs the user cannot fix a problem, so it is a failure
     const failure = this.failure || (isFixed && this.problem);
     update(
       this.shown,
       plan?.says && h("p", {}, plan.says),
-      h("ul", { class: "warnings", "aria-live": "polite" }, plan?.warnings.map((each) => h("li", {}, h("strong", {}, "Careful: "), `${each}.`))),
+      h("ul", { class: "warnings", "aria-live": "polite" }, plan?.warnings.map((each) => h("li", {}, h("strong", {}, "Warning: "), `${each}.`))),
       plan && !this.view.mayWrite && onlyReads(),
-      plan ? copyable(plan.command) : !failure && h("p", { class: "pending", "aria-live": "polite" }, this.problem || "Looking…"),
+      plan ? copyable(plan.command) : !failure && h("p", { class: "pending", "aria-live": "polite" }, this.problem || "Checking…"),
       failure && h("p", { class: "failure", role: "alert" }, failure),
     );
     const asks = (this.view.mayWrite && plan?.asks) || "";
@@ -105,7 +107,10 @@ class ActionDialog {
     this.go.setAttribute("aria-busy", `${Boolean(this.isRunning)}`);
   }
 
-  /** Enter is a new line in a text area, so Ctrl-Enter submits there. One that is held down may have opened the dialog, and submits nothing. */
+  /**
+   * Handles the Enter key. In a text area it inserts a newline, so Ctrl-Enter submits. An auto-repeated Enter never
+   * submits, because the same key press may have opened the dialog.
+   */
   press(event) {
     if (event.key !== "Enter") return;
     const isForced = event.ctrlKey || event.metaKey;
@@ -132,15 +137,15 @@ class ActionDialog {
     const { seal, wish } = this.found;
     const { again, ...passwords } = this.values(true);
     if (!this.element.open) return;
-    if (again !== passwords.password) return void (this.failure = "The two passwords differ.");
+    if (again !== passwords.password) return void (this.failure = "The passwords do not match.");
     this.show();
     try {
-      // It goes on when the page is left, and so its outcome is told on the next one.
+      // This request is not aborted when the user leaves the page. Its outcome is then shown on the next page.
       const { said } = await ask(`do/${this.action}`, { query: { seal, typed: this.typed.value }, body: { ...wish, ...passwords } });
       this.element.close();
       tell(said);
       if (!this.view.signal.aborted) await this.done(wish);
-      if (document.activeElement === document.body) this.view.main.focus({ preventScroll: true }); // its button is gone
+      if (document.activeElement === document.body) this.view.main.focus({ preventScroll: true }); // the button that opened the dialog is gone
     } catch (error) {
       if (!this.element.open || !this.element.isConnected) return tell(error.message, true);
       this.failure = error.message;
@@ -151,27 +156,27 @@ class ActionDialog {
   }
 }
 
-/** Who presses Enter faster than the plan comes need not press it again for such a one. */
+/** Returns whether a plan may run unseen, when the user pressed Enter before the plan arrived. */
 const isHarmless = (plan) => !plan.destroys && !plan.warnings.length;
 
 export const onlyReads = () =>
-  h("p", { class: "note" }, "This console only reads. ", h("code", {}, "raftlog console --write"), " can do it, or this command:");
+  h("p", { class: "note" }, "This console is read-only. Start it with ", h("code", {}, "raftlog console --write"), ", or run this command:");
 
-/** An input with its label, and a hint below it. */
+/** Wraps an input with its label and an optional hint below it. */
 export const field = (label, input, hint = "") => h("label", { class: "field" }, h("span", {}, label), input, hint && h("small", {}, hint));
 
-/** An input for one line. settings: more attributes. */
+/** Creates a single-line text input. `settings` holds additional attributes. */
 export const text = (name, settings = {}) => h("input", { name, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...settings });
 
-/** choices: [value, text] each. */
+/** Creates a drop-down list. `choices` is a list of [value, label] pairs. */
 export const choice = (name, choices, value = choices[0][0]) => h("select", { name, value }, choices.map(([each, says]) => h("option", { value: each }, says)));
 
 export const check = (name, label, checked = false) => h("label", { class: "check" }, h("input", { type: "checkbox", name, checked }), label);
 
-/** Fields side by side. */
+/** Lays out fields side by side. */
 export const row = (...fields) => h("div", { class: "row" }, fields);
 
-/** Shows an input with its label, or hides it; a hidden one is not required. */
+/** Shows or hides an input and its label. A hidden input is disabled, so that it is not required. */
 export function reveal(input, isShown) {
   input.closest("label").hidden = input.disabled = !isShown;
 }

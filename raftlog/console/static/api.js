@@ -1,8 +1,8 @@
-// Questions to the console's server.
+// The client for the console's HTTP API.
 
 const KEY = "raftlog-token";
 
-/** Keeps the token that the console's address ends with, for all tabs, and takes it out of the address. */
+/** Moves the token from the URL's fragment into local storage, where all tabs can use it. */
 export function takeToken() {
   const given = new URLSearchParams(location.hash.slice(1)).get("token");
   if (given) {
@@ -11,7 +11,7 @@ export function takeToken() {
   }
 }
 
-/** An answer that is not the wanted one. `status` is 0 if the console's server does not answer at all. */
+/** A failed API request. `status` is the HTTP status, or 0 if the server could not be reached. */
 export class Failure extends Error {
   constructor(status, message) {
     super(message);
@@ -20,20 +20,21 @@ export class Failure extends Error {
 }
 
 /**
- * Asks "/api/<path>" and returns the JSON. Raises Failure.
+ * Requests "/api/<path>" and returns the decoded JSON. Throws Failure. The options are:
  *
- * query: parameters; those that are null or "" are left out. body: makes it a POST with this JSON.
+ * query: The query parameters. Those that are null or "" are omitted.
+ * body: A value to send as JSON, which makes the request a POST.
  */
 export async function ask(path, options = {}) {
   return (await request(path, options)).json();
 }
 
-/** Asks "/api/<path>" and returns the bytes. Raises Failure. */
+/** Requests "/api/<path>" and returns the response as a Blob. Throws Failure. */
 export async function download(path, options = {}) {
   return (await request(path, options)).blob();
 }
 
-/** Asks "/api/<path>" and yields lists of JSON lines as they come. Raises Failure. */
+/** Requests "/api/<path>" and yields lists of parsed JSON lines as they arrive. Throws Failure. */
 export async function* lines(path, options = {}) {
   const reader = (await request(path, options)).body.pipeThrough(new TextDecoderStream()).getReader();
   const pieces = [];
@@ -66,7 +67,7 @@ async function request(path, { query = {}, body, signal } = {}) {
     response = await fetch(address, options);
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    throw new Failure(0, "The console does not answer. Start it again with `raftlog console`.");
+    throw new Failure(0, "The console's server is not responding. Start it again with `raftlog console`.");
   }
   if (response.ok) return response;
   const isJson = response.headers.get("Content-Type")?.startsWith("application/json");

@@ -1,4 +1,4 @@
-// The frame around all pages: navigation, the line about the cluster's health, keys, light and dark.
+// The layout that all pages share: navigation, the health banner, keyboard shortcuts and the colour theme.
 
 import { ask, takeToken } from "./api.js";
 import { problemList, sentence, shell } from "./controls.js";
@@ -22,7 +22,7 @@ function find(path) {
     try {
       return { route, params: Object.fromEntries(named.map(([name, part]) => [name, decodeURIComponent(part)])) };
     } catch {
-      return null; // such as "/topics/50%"
+      return null; // invalid percent-encoding, such as "/topics/50%"
     }
   }
   return null;
@@ -37,7 +37,7 @@ async function openPage({ focus = true } = {}) {
   showNavigation();
   showHealth();
   if (!found) {
-    update(main, h("h1", {}, "There is no such page"), h("p", {}, h("a", { href: "/" }, "Overview")));
+    update(main, h("h1", {}, "Page not found"), h("p", {}, h("a", { href: "/" }, "Overview")));
     return;
   }
   const page = await import(`./pages/${found.route.module}.js`);
@@ -48,7 +48,7 @@ async function openPage({ focus = true } = {}) {
   if (focus && !main.contains(document.activeElement)) main.focus({ preventScroll: true });
 }
 
-/** Opens the page at an address of this console. */
+/** Navigates to a URL within the console. */
 function go(address, replace = false) {
   history[replace ? "replaceState" : "pushState"](null, "", address);
   openPage();
@@ -80,7 +80,7 @@ addEventListener("popstate", () => openPage());
 
 // -- health --------------------------------------------------------------------------------------------------
 
-const SAYS = { well: "All is well", attention: "Attention", failing: "Failing", unknown: "No answer" };
+const SAYS = { well: "All is well", attention: "Attention", failing: "Failing", unknown: "No response" };
 
 let health = null;
 
@@ -96,29 +96,29 @@ async function lookAtHealth() {
     document.body.classList.toggle("may-write", status.may_write);
     shell.variables = status.variables;
     if (status.trouble) {
-      const last = status.at === null ? "" : ` What you see is from ${time(status.at)}.`;
-      health = { state: "failing", title: "No broker answers", text: `${status.trouble}.${last} The console keeps trying.` };
+      const last = status.at === null ? "" : ` The data shown is from ${time(status.at)}.`;
+      health = { state: "failing", title: "No broker responds", text: `${status.trouble}.${last} The console keeps trying.` };
     } else {
       health = { state: status.state, title: SAYS[status.state], text: status.state === "well" ? "" : status.says, problems: status.problems };
     }
   } catch (error) {
-    health = { state: "failing", title: error.status === 401 ? "This address is not complete" : "No console", text: error.message };
+    health = { state: "failing", title: error.status === 401 ? "Not authorized" : "Disconnected", text: error.message };
   }
   showHealth();
 }
 
-/** One sentence; on the Overview each problem in its place. */
+/** Renders the health banner. It is one sentence, except on the Overview page, which lists each problem. */
 function showHealth() {
   if (!health) return;
   const { state, title, text } = health;
-  const problems = health.problems?.filter((each) => each.kind !== "behind") ?? []; // the Overview has a table of those
+  const problems = health.problems?.filter((each) => each.kind !== "behind") ?? []; // the Overview page has its own table of lagging replicas
   const element = document.getElementById("health");
   element.className = state;
   if (location.pathname !== "/" || problems.length < 2) return update(element, h("strong", {}, title), text && h("span", {}, sentence(text)));
   update(element, h("strong", {}, title), h("span", {}, counted(problems.length, "problem")), problemList(problems));
 }
 
-// So that this line and the page below it are of the same sample.
+// Refresh the banner with the page, so that both show the same sample.
 addEventListener("renewed", lookAtHealth);
 
 // -- keys ----------------------------------------------------------------------------------------------------
@@ -145,11 +145,11 @@ document.addEventListener("keydown", (event) => {
 
 function showKeys() {
   const rows = ROUTES.filter((route) => route.hotkey).map((route) => [["g", route.hotkey], route.name]);
-  rows.push([["/"], "Search"], [["Esc"], "Leave the search, or close this"], [["?"], "These keys"]);
+  rows.push([["/"], "Search"], [["Esc"], "Leave the search field, or close a dialog"], [["?"], "Show this list"]);
   const dialog = h(
     "dialog",
     { "aria-labelledby": "keys", onclose: () => dialog.remove() },
-    h("h2", { id: "keys" }, "Keys"),
+    h("h2", { id: "keys" }, "Keyboard shortcuts"),
     h("dl", { class: "keys" }, rows.map(([keys, what]) => [
       h("dt", {}, keys.map((key) => h("kbd", {}, key))),
       h("dd", {}, what),

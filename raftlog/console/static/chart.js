@@ -1,4 +1,4 @@
-// Lines over time.
+// Line charts of values over time.
 
 import { h, svg } from "./dom.js";
 import { duration, hour, time } from "./format.js";
@@ -7,14 +7,16 @@ const WIDTH = 1000;
 const HEIGHT = 100;
 
 /**
- * Makes a chart of values over time.
+ * Creates a chart of values over time.
  *
- * lines: [{ label, points: [[seconds, value], …] }]. format: (value) => text. label: what it shows.
- * span: how many seconds it covers at most.
+ * lines: [{ label, points: [[seconds, value], …] }].
+ * format: (value) => text.
+ * label: A description of the chart for screen readers.
+ * span: The maximum number of seconds that the chart covers.
  */
 export function chart({ lines, format, label, span }) {
   const all = lines.flatMap((line) => line.points);
-  if (lines.some((line) => line.points.length < 2)) return h("p", { class: "chart empty" }, "The first values come in a few seconds.");
+  if (lines.some((line) => line.points.length < 2)) return h("p", { class: "chart empty" }, "Collecting data. The chart appears in a few seconds.");
   const to = Math.max(...all.map(([at]) => at));
   const from = Math.max(to - span, Math.min(...all.map(([at]) => at)));
   const top = nice(Math.max(...all.map(([, value]) => value)));
@@ -50,7 +52,7 @@ export function chart({ lines, format, label, span }) {
   );
 }
 
-/** The next round number, so that the scale does not change with every value. */
+/** Rounds up to 1, 2 or 5 times a power of ten, so that the scale does not change with every value. */
 function nice(value) {
   const unit = 10 ** Math.floor(Math.log10(Math.max(value, 1)));
   return [1, 2, 5, 10].map((each) => each * unit).find((each) => each >= value);
@@ -73,12 +75,12 @@ function showValues(event, box, lines, at, format) {
   cross.style.height = `${box.height}px`;
 }
 
-/** Hides what belongs to the pointer. */
+/** Hides the tooltip and the crosshair that follow the pointer. */
 export function hideValues() {
   values.hidden = cross.hidden = true;
 }
 
-/** A small line without scales, for tables. points: [[seconds, value], …]; label: for screen readers. */
+/** Creates a sparkline for a table. `points` is [[seconds, value], …], and `label` is for screen readers. */
 export function spark(points, label) {
   if (points.length < 2) return h("span", { class: "muted" }, "–");
   const [from, to] = [points[0][0], points.at(-1)[0]];

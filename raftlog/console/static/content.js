@@ -1,15 +1,16 @@
-// Shows what others have written: as text and never as markup, with every character that could deceive a reader.
+// Renders untrusted content. It is always inserted as text, never as markup, and characters that could deceive a
+// reader are made visible.
 
 import { h } from "./dom.js";
 import { count } from "./format.js";
 
-// Controls, and what is invisible or changes the direction of the text after it.
+// Control characters, invisible characters, and characters that change the direction of text.
 const HIDDEN = /[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u00ad\u061c\u180e\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb]+/gu;
 const HIDDEN_MAX = 2000;
 const ITEMS = 100;
 const HEX_WIDTH = 16;
 
-/** The parts of a text: strings, and elements for hidden characters and for what was searched. */
+/** Splits text into strings, and elements that highlight invisible characters and matches of `marked`. */
 export function visible(text, marked = null) {
   const parts = [];
   let at = 0;
@@ -18,7 +19,7 @@ export function visible(text, marked = null) {
     if ((hidden += 1) > HIDDEN_MAX) break;
     if (found.index > at) parts.push(...mark(text.slice(at, found.index), marked));
     const names = Array.from(found[0].slice(0, 40), nameOf);
-    parts.push(h("span", { class: "hidden-character", title: "a character that cannot be seen" }, names.join(" ")));
+    parts.push(h("span", { class: "hidden-character", title: "Invisible character" }, names.join(" ")));
     at = found.index + found[0].length;
   }
   if (at < text.length) parts.push(...mark(text.slice(at), marked));
@@ -43,7 +44,9 @@ function mark(text, marked) {
   return [...parts, text.slice(at)];
 }
 
-/** What finds a searched text, as the server does: without upper-case letters it matches in either case. */
+/**
+ * Returns the regular expression for highlighting a search. As on the server, an all-lowercase search ignores case.
+ */
 export function markerOf(search) {
   if (!search || search.startsWith("hex:")) return null;
   const text = search.replace(/^text:/, "");
@@ -51,16 +54,16 @@ export function markerOf(search) {
   return escaped ? new RegExp(escaped, text === text.toLowerCase() ? "giu" : "gu") : null;
 }
 
-/** The bytes of { text } or { bytes }, which come as base64. */
+/** Returns the bytes of a { text } or { bytes } object from the server. `bytes` is base64-encoded. */
 export const bytesOf = (data) =>
   data.bytes === undefined
     ? new TextEncoder().encode(data.text)
     : Uint8Array.from(atob(data.bytes), (character) => character.charCodeAt(0));
 
-/** "00ff…" */
+/** Formats bytes as hexadecimal, such as "00ff". */
 export const hexOf = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 
-/** Bytes in one line: hexadecimal, or with the text between them if they are mostly that. */
+/** Renders bytes on one line as hexadecimal. If most are printable ASCII, those are shown as text. */
 export function readable(bytes) {
   const isText = (byte) => byte > 31 && byte < 127;
   if (bytes.filter(isText).length < bytes.length * 0.7) return hexOf(bytes);
@@ -69,13 +72,13 @@ export function readable(bytes) {
     let end = at;
     while (end < bytes.length && isText(bytes[end]) === isText(bytes[at])) end += 1;
     const run = bytes.subarray(at, end);
-    parts.push(isText(bytes[at]) ? String.fromCharCode(...run) : h("span", { class: "hidden-character", title: "bytes that are no text" }, hexOf(run)));
+    parts.push(isText(bytes[at]) ? String.fromCharCode(...run) : h("span", { class: "hidden-character", title: "Non-printable bytes" }, hexOf(run)));
     at = end;
   }
   return parts;
 }
 
-/** Lines with the place, the bytes, and their ASCII characters. */
+/** Formats bytes as a hex dump, with the offset, the bytes and their ASCII characters on each line. */
 export function hexLines(bytes) {
   const lines = [];
   for (let at = 0; at < bytes.length; at += HEX_WIDTH) {
@@ -88,7 +91,7 @@ export function hexLines(bytes) {
   return lines.join("\n");
 }
 
-/** A value of json.js as a tree. Its branches are built when they are opened. */
+/** Renders a value parsed by json.js as a tree. Each branch is built when it is first expanded. */
 export function tree(value, marked) {
   return h("div", { class: "tree" }, node(null, value, marked, 0));
 }

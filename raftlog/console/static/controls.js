@@ -1,21 +1,24 @@
-// States, dialogs, tabs, and commands to copy.
+// Shared UI components: state labels, dialogs, tabs and copyable commands.
 
 import { h } from "./dom.js";
 import { amount, escaped } from "./format.js";
 
 const TOLD_MS = 8000;
 
-/** Shows a state, such as "alive", with a dot of its colour. */
+/** Shows a state, such as "alive", with a coloured dot. */
 export const state = (name) => h("span", { class: "state", "data-state": name }, name.replaceAll("_", " "));
 
-/** A sentence, with its plain commands as code. One with quotes stays as it is: a name in it may have backticks. */
+/**
+ * Renders a message, formatting raftlog commands in backticks as code. A command that contains quotes is left as
+ * text, because a quoted name may itself contain backticks.
+ */
 export const sentence = (text) => text.split(/`(raftlog [^`']*)`/).map((part, at) => (at % 2 ? h("code", {}, part) : part));
 
-/** Shows what is wrong, and what to do. */
+/** Lists problems, each with its remedy. */
 export const problemList = (found) =>
   h("ul", { class: "problems" }, found.map((each) => h("li", { class: each.severity }, h("strong", {}, each.what), ": ", sentence(each.do))));
 
-/** Quotes an argument of a shell command if it needs that. A terminal may obey what is pasted into it. */
+/** Quotes a shell argument if necessary. Control characters are escaped, because a terminal may act on them. */
 function quoted(text) {
   if (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(text)) return text;
   if (escaped(text) === text) return `'${text.replaceAll("'", "'\\''")}'`;
@@ -23,8 +26,8 @@ function quoted(text) {
 }
 
 /**
- * A shell command in which every value is one word, and never an option.
- * fixed: its first words. values: its arguments. options: [name, value] each.
+ * Builds a command line in which each value is quoted as one word and cannot be mistaken for an option. `fixed` is
+ * its first words, `values` are its arguments, and `options` is a list of [name, value] pairs.
  */
 export function commandLine(fixed, values = [], options = []) {
   const [given, named] = [values.map(String), options.flat().map(String)];
@@ -32,15 +35,15 @@ export function commandLine(fixed, values = [], options = []) {
   return [fixed, ...words.map(quoted)].join(" ");
 }
 
-/** What stands before each command, so that it reaches the console's cluster: `Shell.variables` of commands.py. */
+/** The environment variables that point a command at the console's cluster (`Shell.variables` in commands.py). */
 export const shell = { variables: "" };
 
-/** Shows a `commandLine` that only reads. Those that change something are made by their actions. */
+/** Shows a read-only command. Commands that change the cluster come from the server, in the action's plan. */
 export function command(fixed, values, options) {
   return copyable(shell.variables + commandLine(fixed, values, options));
 }
 
-/** Shows a whole command, with a button that copies it. */
+/** Shows a command with a Copy button. */
 export function copyable(text) {
   const copy = async (event) => {
     const button = event.currentTarget;
@@ -51,9 +54,7 @@ export function copyable(text) {
   return h("div", { class: "command" }, h("code", {}, text), h("button", { type: "button", onclick: copy }, "Copy"));
 }
 
-/**
- * Opens a dialog, which closes with the page. content: its elements, or (close) => them.
- */
+/** Opens a dialog that closes when the user leaves the page. `content` is its elements, or (close) => elements. */
 export function dialog(view, title, content) {
   const close = () => element.close();
   const element = h(
@@ -70,7 +71,7 @@ export function dialog(view, title, content) {
 
 let fading;
 
-/** Says for some seconds what was done, on whatever page. What has failed stays until a click or Escape. */
+/** Shows a notification for a few seconds, even across pages. An error stays until a click or Escape. */
 export function tell(text, hasFailed = false) {
   const element = document.getElementById("told");
   clearTimeout(fading);
@@ -80,15 +81,15 @@ export function tell(text, hasFailed = false) {
 
 addEventListener("keydown", (event) => event.key === "Escape" && document.getElementById("told").replaceChildren());
 
-/** Links to the parts of one page. tabs: [{ name, href, number, isHere, isBad }]. */
+/** Creates a tab bar. `all` is a list of { name, href, number, isHere, isBad }. */
 export const tabs = (label, all) =>
   h("nav", { class: "tabs", "aria-label": label }, all.map(({ name, href, number, isHere, isBad }) =>
     h("a", { href, "aria-current": isHere ? "page" : null }, name, typeof number === "number" && [" ", h("span", { class: isBad ? "number bad" : "number" }, amount(number))])));
 
-/** A button. settings: more attributes. */
+/** Creates a button. `settings` holds additional attributes. */
 export const button = (text, onclick, settings = {}) => h("button", { type: "button", onclick, ...settings }, text);
 
-/** The address of a page, without the parameters that are null or undefined. */
+/** Builds the URL of a page, omitting the parameters that are null or undefined. */
 export function link(path, parameters) {
   return `${path}?${new URLSearchParams(Object.entries(parameters).filter(([, value]) => value !== null && value !== undefined))}`;
 }

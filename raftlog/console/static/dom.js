@@ -1,22 +1,24 @@
-// Elements, and how a page changes without losing focus, selection or scroll position.
+// Creates DOM elements, and updates a page without losing focus, selection or scroll position.
 
 import { escaped } from "./format.js";
 
 const SVG = "http://www.w3.org/2000/svg";
 
 /**
- * Makes an element: h("a", { href: "/topics", onclick: go, class: "wide" }, "text", child, [more]).
+ * Creates an element: h("a", { href: "/topics", onclick: go, class: "wide" }, "text", child, [more]).
  *
- * Strings and numbers become text, never markup, and what is no letter in them is named. null, undefined and false are left out, as attributes too.
- * `key` names an element among its siblings, so that `update` finds it again when their order changes.
- * What a handler returns has no meaning: `false` would otherwise keep a key from being typed.
- * `own: true` marks an element whose content `update` leaves alone, because it looks after itself.
+ * Strings and numbers become text, never markup, and control characters in them are escaped. Children and
+ * attributes that are null, undefined or false are omitted.
+ *
+ * `key` identifies an element among its siblings, so that `update` can find it when their order changes.
+ * `own: true` marks an element that manages its own content, which `update` therefore leaves alone.
+ * The return value of an event handler is ignored, because returning `false` would otherwise swallow a key press.
  */
 export function h(tag, attributes = {}, ...children) {
   return build(document.createElement(tag), attributes, children);
 }
 
-/** The same for SVG. */
+/** Creates an SVG element. The arguments are the same as for `h`. */
 export function svg(tag, attributes = {}, ...children) {
   return build(document.createElementNS(SVG, tag), attributes, children);
 }
@@ -32,7 +34,7 @@ function build(element, attributes, children) {
     else element.setAttribute(name, value === true ? "" : value);
   }
   append(element, children);
-  // A select has its options only now.
+  // The value of a <select> can be set only after its options have been added.
   if (element.localName === "select" && attributes.value !== undefined) element.value = attributes.value;
   return element;
 }
@@ -45,7 +47,7 @@ function append(element, children) {
   }
 }
 
-/** Gives `element` these children, and keeps those that are the same. */
+/** Replaces the children of `element`, reusing the existing nodes where possible. */
 export function update(element, ...children) {
   const wanted = document.createElement("div");
   append(wanted, children);
@@ -61,7 +63,7 @@ function updateChildren(element, wanted) {
     let old = keyed.get(fresh.key);
     if (fresh.key === undefined) {
       for (old = next; old && !isSame(old); ) old = old.nextSibling;
-      while (old && next !== old) next = removed(next); // what is between is gone, or has a key and comes later
+      while (old && next !== old) next = removed(next); // skipped nodes are obsolete, or keyed and reinserted later
     }
     if (!isSame(old)) {
       element.insertBefore(fresh, next);
@@ -74,7 +76,7 @@ function updateChildren(element, wanted) {
   while (next) next = removed(next);
 }
 
-/** Removes a node, and returns the one behind it. */
+/** Removes a node, and returns its next sibling. */
 function removed(node) {
   const next = node.nextSibling;
   node.remove();
@@ -87,12 +89,12 @@ function updateNode(old, fresh) {
     return;
   }
   for (const { name } of [...old.attributes]) {
-    const isUsers = name === "open"; // whoever opened a <details> or <dialog> closes it
+    const isUsers = name === "open"; // an update must not close an open <details> or <dialog>
     if (!fresh.hasAttribute(name) && !isUsers) old.removeAttribute(name);
   }
   for (const { name, value } of fresh.attributes) {
     if (old.getAttribute(name) === value) continue;
-    if (name === "style") old.style.cssText = fresh.style.cssText; // the policy forbids the attribute
+    if (name === "style") old.style.cssText = fresh.style.cssText; // the Content-Security-Policy forbids setting the attribute
     else old.setAttribute(name, value);
   }
   const handlers = { ...fresh.handlers };

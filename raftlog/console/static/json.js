@@ -1,13 +1,14 @@
-// Reads JSON for people. JSON.parse would round large numbers, and drop all but the last of repeated names.
+// A JSON parser for display. JSON.parse would round large numbers and drop all but the last of duplicate keys.
 
 /**
- * Returns { type, ... } for a text, or null if it is no JSON.
+ * Parses a JSON object or array into { type, ... }. Returns null for any other text.
  *
- * "object" has `items`: [name, value] pairs in their order; "array" has `items`: values. "string" has `text`; the
- * others ("number", "true", "false", "null") have it as it was written.
+ * For the type "object", `items` is the list of [name, value] pairs in their original order. For "array", `items`
+ * is the list of values. For "string", `text` is the decoded string. For "number", "true", "false" and "null",
+ * `text` is the source text.
  */
 export function parseJson(text) {
-  if (!/^\s*[[{]/.test(text)) return null; // a bare word or number is as well shown as text
+  if (!/^\s*[[{]/.test(text)) return null; // a scalar is just as readable as plain text
   try {
     const parser = new Parser(text);
     const value = parser.value();
@@ -34,7 +35,7 @@ class Parser {
     this.at = SPACE.lastIndex;
   }
 
-  /** Whether this character comes next; then it is skipped. */
+  /** Skips `character` if it comes next, and returns whether it did. */
   skip(character) {
     this.space();
     if (this.text[this.at] !== character) return false;
@@ -43,7 +44,7 @@ class Parser {
   }
 
   expect(character) {
-    if (!this.skip(character)) throw new SyntaxError(`no ${character}`);
+    if (!this.skip(character)) throw new SyntaxError(`expected ${character}`);
   }
 
   value() {
@@ -54,7 +55,7 @@ class Parser {
     if (first === '"') return { type: "string", text: this.string() };
     WORD.lastIndex = this.at;
     const found = WORD.exec(this.text);
-    if (!found) throw new SyntaxError("no value");
+    if (!found) throw new SyntaxError("expected a value");
     this.at = WORD.lastIndex;
     return { type: /[a-z]$/.test(found[0]) ? found[0] : "number", text: found[0] };
   }
@@ -77,12 +78,12 @@ class Parser {
   }
 
   string() {
-    if (this.text[this.at] !== '"') throw new SyntaxError("no string");
+    if (this.text[this.at] !== '"') throw new SyntaxError("expected a string");
     let end = this.at;
     let slashes;
     do {
       end = this.text.indexOf('"', end + 1);
-      if (end < 0) throw new SyntaxError("a string without an end");
+      if (end < 0) throw new SyntaxError("unterminated string");
       for (slashes = 0; this.text[end - 1 - slashes] === "\\"; ) slashes += 1;
     } while (slashes % 2);
     const found = JSON.parse(this.text.slice(this.at, end + 1));

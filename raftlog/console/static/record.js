@@ -1,4 +1,4 @@
-// One record: a line in the list, and everything about it when it is opened.
+// Renders one record: its row in the list, and its details when the row is expanded.
 
 import { bytesOf, hexLines, hexOf, readable, tree, visible } from "./content.js";
 import { button } from "./controls.js";
@@ -12,8 +12,8 @@ const BEFORE_MATCH = 24;
 const TEXT_AT_ONCE = 100_000;
 const HEX_AT_ONCE = 16_384;
 const KINDS = {
-  aborted: ["aborted", "Consumers do not get it: its transaction was aborted"],
-  open: ["open", "Consumers do not get it yet: its transaction is open"],
+  aborted: ["aborted", "Consumers do not receive this record, because its transaction was aborted"],
+  open: ["open", "Consumers do not receive this record yet, because its transaction is still open"],
   commit: ["commit", "The marker that commits a transaction"],
   abort: ["abort", "The marker that aborts a transaction"],
   unreadable: ["unreadable", "This batch cannot be decoded"],
@@ -27,16 +27,18 @@ const NO_TIME = -1;
 const isTime = (ms) => !isNaN(new Date(ms)); // clients may send any number, such as nanoseconds
 export const timeOf = (ms, format = moment) => (ms === NO_TIME ? "no time" : isTime(ms) ? format.format(ms).replace(",", "") : `${ms} ms`);
 
-/** What is above the lines of the list. */
+/** Returns the column headings of the list of records. */
 export function heads() {
   const time = `Time, ${moment.resolvedOptions().timeZone}`;
   return h("div", { class: "heads", "aria-hidden": "true" }, h("span", { title: time }, time), ["Partition, offset", "Key", "Value", "Size"].map((each) => h("span", {}, each)));
 }
 
-/** How many characters wide a key is in its line. */
+/** Returns the width of a record's key in its row, in characters. */
 export const keyWidth = ({ key }) => (key ? key.text?.length ?? key.size * 2 : 0);
 
-/** A line of the list. page: see pages/records.js. isNew: it has just come. */
+/**
+ * Creates one row of the list. `page` is the Page from pages/records.js. `isNew` marks a record that just arrived.
+ */
 export function recordRow(page, row, isNew) {
   const kind = KINDS[row.kind];
   const detail = h("div", { class: "detail", hidden: true });
@@ -56,7 +58,7 @@ export function recordRow(page, row, isNew) {
     h("span", { class: "content" },
       kind && h("span", { class: `badge ${row.kind}`, title: kind[1] }, kind[0]),
       row.note && h("span", { class: "bad" }, row.note),
-      isRecord(row) && (row.value ? line(row.value, page.marked) : h("span", { class: "badge", title: "A record without a value. In a compacted topic it deletes its key" }, "tombstone"))),
+      isRecord(row) && (row.value ? line(row.value, page.marked) : h("span", { class: "badge", title: "A record without a value. In a compacted topic, it deletes its key" }, "tombstone"))),
     h("span", { class: "size" }, row.value ? bytes(row.value.size) : ""),
   );
   return h("li", { class: isNew ? "new" : null }, opener, detail);
@@ -64,7 +66,7 @@ export function recordRow(page, row, isNew) {
 
 const isRecord = (row) => !["commit", "abort", "unreadable"].includes(row.kind);
 
-/** A key or value in one line: its beginning, or what was searched if that comes later. */
+/** Renders a key or value on one line. Shows its beginning, or the first search match if that comes later. */
 export function line(data, marked) {
   if (data.size === 0) return h("span", { class: "none" }, "empty");
   if (data.text === undefined) return h("span", { class: "hex" }, readable(bytesOf(data).subarray(0, LINE)));
@@ -100,13 +102,13 @@ async function fill(page, row, detail) {
     KINDS[row.kind] && h("p", { class: "muted" }, `${KINDS[row.kind][1]}.`),
     h("div", { class: "tools" }, factsLine(facts), !row.kind && sendButtons(page, row, shown)),
     isRecord(row) && (shown.value ? part(page, row, "value", "Value", shown.value) : h("p", { class: "muted" }, "A tombstone: the record has no value.")),
-    shown.key && part(page, row, "key", "Key", shown.key, h("button", { type: "button", class: "small", onclick: () => page.onlyKey(patternOf(shown.key)) }, "Only this key")),
+    shown.key && part(page, row, "key", "Key", shown.key, h("button", { type: "button", class: "small", onclick: () => page.onlyKey(patternOf(shown.key)) }, "Filter by this key")),
     headerList(shown.headers),
     isRecord(row) && page.commandFor(row),
   );
 }
 
-/** facts: [name, value] each. */
+/** Renders a list of [name, value] pairs on one line. */
 export const factsLine = (facts) => h("dl", { class: "facts-line" }, facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))));
 
 export const headerList = (headers = []) =>
@@ -126,10 +128,10 @@ function sendButtons(page, row, shown) {
 function batchOf(batch) {
   const records = batch.records === 1 ? "1 record" : `${count(batch.records)} records`;
   if (batch.compression === "none") return `${records} in ${bytes(batch.size)}, not compressed`;
-  return `${records} in ${bytes(batch.size)}, ${batch.compression} of ${bytes(batch.plain_size)}`;
+  return `${records} in ${bytes(batch.size)}, compressed with ${batch.compression} from ${bytes(batch.plain_size)}`;
 }
 
-/** A key or a value, as JSON, text or bytes. page: has `marked` and `save`, or is empty. */
+/** Renders a key or value with JSON, text and hex views. `page` may provide `marked` and `save`, or be empty. */
 export function part(page, row, name, title, data, ...actions) {
   const json = data.text !== undefined && !data.is_cut ? parseJson(data.text) : null;
   const ways = {
@@ -163,14 +165,14 @@ export function part(page, row, name, title, data, ...actions) {
       !data.is_cut && h("button", { type: "button", class: "small", onclick: copy }, "Copy"),
       page.save && h("button", { type: "button", class: "small", onclick: () => page.save(row, name) }, `Save all ${bytes(data.size)}`),
     ),
-    data.is_cut && h("p", { class: "muted" }, `The first ${bytes(bytesOf(data).length)} of ${bytes(data.size)}.`),
+    data.is_cut && h("p", { class: "muted" }, `Showing the first ${bytes(bytesOf(data).length)} of ${bytes(data.size)}.`),
     content,
   );
 }
 
 const textOf = (text, marked) => cut(text, TEXT_AT_ONCE, (some) => h("pre", { class: "text" }, h("bdi", {}, visible(some, marked))));
 
-/** Shows the beginning, and the rest when it is wanted, so that large values do not slow the page. */
+/** Shows the beginning of a value, with a button for the rest, so that large values do not slow down the page. */
 function cut(whole, size, show) {
   if (whole.length <= size) return show(whole);
   const element = h("div", {}, show(whole.slice(0, size)));

@@ -1,6 +1,6 @@
-// The pages: their paths, the modules in pages/ that show them, and their places in the navigation. Parts of a
-// path that begin with ":" are in view.params. `icon` is the path of a drawing in a square of 24; pages without
-// one belong to the one that `under` names.
+// The console's pages: each page's path, its module in pages/, and its place in the navigation. Path segments that
+// begin with ":" are available in view.params. `icon` is an SVG path in a 24 × 24 box. A page without an icon has
+// no navigation entry, and highlights the entry that `under` names instead.
 
 export const ROUTES = [
   { path: "/", module: "overview", name: "Overview", hotkey: "o", icon: "M3 12h4l3-8 4 16 3-8h4" },

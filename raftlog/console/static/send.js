@@ -1,4 +1,4 @@
-// The dialogs that send a record, and send one again.
+// The dialogs that send a new record, or a copy of an existing one.
 
 import { act, check, field, reveal, row, text } from "./action.js";
 import { bytesOf, hexOf } from "./content.js";
@@ -8,13 +8,16 @@ const EDITED_MAX = 64_000;
 const NOT_IN_A_LINE = /[^ -~\u00a0-\uffff]/;
 const NOT_IN_A_TEXT = /[^\t\n -~\u00a0-\uffff]/;
 
-/** What stands for exactly these bytes in a field (raftlog/record/search.py), which cannot hold every character. */
+/**
+ * Returns the input text that denotes exactly these bytes (see raftlog/record/search.py). It uses the "hex:" form
+ * if the data has characters that an input field cannot hold.
+ */
 export const patternOf = (data, unfit = NOT_IN_A_LINE) =>
   data.text === undefined || unfit.test(data.text) || !data.size
     ? `hex:${hexOf(bytesOf(data))}`
     : /^(hex|text):/.test(data.text) ? `text:${data.text}` : data.text;
 
-/** A record as the fields of `sendRecord` have it; null: they cannot. */
+/** Converts a record to field values for `sendRecord`, or returns null if the form cannot represent it. */
 export function asTyped({ key, value, headers = [] }) {
   const size = [key, value, ...headers.map(([, each]) => each)].reduce((sum, each) => sum + (each?.size ?? 0), 0);
   if (size > EDITED_MAX || headers.some(([name, each]) => !each || !name || name.includes("=") || NOT_IN_A_LINE.test(name))) return null;
@@ -26,19 +29,19 @@ export function asTyped({ key, value, headers = [] }) {
   };
 }
 
-/** typed: what is in the fields at first. */
+/** Opens the dialog that sends a record. `typed` holds the initial field values. */
 export function sendRecord(view, topic, done, typed = {}) {
   const area = (name, settings) => h("textarea", { name, value: typed[name] ?? "", spellcheck: "false", autocapitalize: "off", ...settings });
   act(view, {
     action: "send-record", title: `Send a record to ${topic}`, does: "Send", done,
     fields: [
-      field("Value", area("value", { rows: 6, required: true }), "Text, or bytes as hex:00ff. Ctrl-Enter sends it."),
+      field("Value", area("value", { rows: 6, required: true }), "Enter text, or bytes as hex:00ff. Press Ctrl-Enter to send."),
       row(
         field("Key", text("key", { value: typed.key ?? "", placeholder: "none" })),
-        field("Partition", text("partition", { inputmode: "numeric", placeholder: "by its key" })),
+        field("Partition", text("partition", { inputmode: "numeric", placeholder: "chosen by key" })),
       ),
-      field("Headers", area("headers", { rows: 2, placeholder: "name=value, a line for each" })),
-      check("tombstone", "A tombstone, which has no value", typed.tombstone),
+      field("Headers", area("headers", { rows: 2, placeholder: "one name=value per line" })),
+      check("tombstone", "Send a tombstone (a record without a value)", typed.tombstone),
     ],
     dress: ({ tombstone }, inputs) => reveal(inputs.value, !tombstone),
     wish: (values) => ({ topic, ...values }),
@@ -48,7 +51,7 @@ export function sendRecord(view, topic, done, typed = {}) {
 export function sendAgain(view, topic, { partition, offset }) {
   act(view, {
     action: "send-again", title: `Send record ${partition}:${offset} again`, does: "Send again",
-    fields: [field("To the topic", text("to", { value: topic, required: true }))],
+    fields: [field("Destination topic", text("to", { value: topic, required: true }))],
     wish: ({ to }) => ({ topic, partition: `${partition}`, offset: `${offset}`, to: to.trim() }),
   });
 }

@@ -1,4 +1,4 @@
-// The settings of topics and brokers (raftlog/console/settings.py).
+// Tables of topic and broker settings. The data comes from raftlog/console/settings.py.
 
 import { h } from "./dom.js";
 import { table } from "./table.js";
@@ -7,16 +7,16 @@ const COLUMNS = [
   { label: "Setting", cell: (each) => h("code", {}, each.name) },
   { label: "Value", cell: (each) => h(each.differs ? "strong" : "span", { class: each.value?.length > 20 ? "long" : null }, each.value ?? "–") },
   { label: "Default", wide: true, cell: (each) => h("span", { class: "muted" }, each.default ?? "–") },
-  { label: "What it does", wide: true, cell: (each) => h("span", { class: "muted" }, each.about) },
+  { label: "Description", wide: true, cell: (each) => h("span", { class: "muted" }, each.about) },
 ];
 
-/** Those that differ from their defaults, and the others behind a click. */
+/** Returns a table of the settings that differ from their defaults, and a collapsed table of the others. */
 export function settingTables(rows) {
   const show = (some, label) => table({ columns: COLUMNS, rows: some, key: (each) => each.name, label });
   const own = rows.filter((each) => each.differs);
   const others = rows.filter((each) => !each.differs);
   return [
-    own.length ? show(own, "Settings that differ from their defaults") : h("p", { class: "muted" }, "All settings have their defaults."),
-    h("details", {}, h("summary", {}, `${others.length} settings with their defaults`), show(others, "Settings with their defaults")),
+    own.length ? show(own, "Settings that differ from their defaults") : h("p", { class: "muted" }, "All settings have their default values."),
+    h("details", {}, h("summary", {}, `${others.length} settings with default values`), show(others, "Settings with default values")),
   ];
 }

@@ -1,17 +1,19 @@
-// Tables, and lists that the server searches, sorts and cuts into pages.
+// Tables, including those that the server searches, sorts and paginates.
 
 import { h } from "./dom.js";
 import { count, counted } from "./format.js";
 
 /**
- * Makes a table.
+ * Creates a table.
  *
- * columns: { name, label, cell: (row) => content, right, wide, sorts }. `right`: numbers, aligned right. `wide`:
- *   left out on narrow screens. `sorts`: whether a click on the heading sorts by it.
- * rows, key: (row) => what tells it from others.
- * sort: the name of the column by which the rows are sorted; with "-" before it, the largest first.
- * onsort: (sort) => called with the new one.
- * label: what the table shows, for screen readers. empty: what to say if there are no rows.
+ * columns: A list of { name, label, cell: (row) => content, right, wide, sorts }. `right` aligns a numeric column
+ *   to the right, `wide` hides the column on narrow screens, and `sorts` makes its heading sort on a click.
+ * rows: The data, one item per row.
+ * key: (row) => a value that uniquely identifies the row.
+ * sort: The name of the column by which the rows are sorted, prefixed with "-" for descending order.
+ * onsort: A callback that gets the new value of `sort`.
+ * label: A description of the table for screen readers.
+ * empty: The text to show if there are no rows.
  */
 export function table({ columns, rows, key, sort = "", onsort, label, empty = "Nothing here." }) {
   if (!rows.length) return h("p", { class: "empty" }, empty);
@@ -42,9 +44,9 @@ export function table({ columns, rows, key, sort = "", onsort, label, empty = "N
 const classes = (column) => [column.right && "right", column.wide && "wide"].filter(Boolean).join(" ") || null;
 
 /**
- * A table whose search, order and page are in the page's address. In Python, `listing.page_of` answers it.
+ * A table whose search, sort order and page number are kept in the URL. `listing.page_of` is the server side.
  *
- * view, refresh: the page, and what its `view.live` has returned. sort: the order unless the user has another.
+ * `sort` is the default order. The page must set `refresh` to the function that its `view.live` call returned.
  */
 export class List {
   constructor(view, sort) {
@@ -54,7 +56,7 @@ export class List {
     this.latest = null;
   }
 
-  /** The parameters for the server. */
+  /** The query parameters to send to the server. */
   get query() {
     const { search, sort = this.sort, page } = this.view.query;
     return { search, sort, page };
@@ -65,7 +67,7 @@ export class List {
     this.latest = this.refresh();
   }
 
-  /** A field to search in the list. `label` is what it searches. */
+  /** Creates the list's search field, with `label` as its placeholder. */
   search(label) {
     return h("input", {
       type: "search",
@@ -76,13 +78,13 @@ export class List {
       oninput: (event) => this.change({ search: event.target.value }),
       onkeydown: async (event) => {
         if (event.key !== "Enter") return;
-        await this.latest; // what is shown until then does not belong to the whole text
+        await this.latest; // wait for the results of the complete search text
         document.querySelector("tbody a")?.focus();
       },
     });
   }
 
-  /** The table with one page of rows, and the way to the others. `found`: the server's answer. */
+  /** Renders one page of rows with the pagination controls. `found` is the server's response. */
   table(found, settings) {
     const onsort = (sort) => this.change({ sort: sort === this.sort ? null : sort });
     const shown = table({ ...settings, rows: found.rows, sort: this.query.sort, onsort });

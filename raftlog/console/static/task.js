@@ -1,19 +1,19 @@
-// What the pages Tasks and Dead letters share: a list that goes on behind an id, and the details of one of them.
+// Code shared by the Tasks and Dead letters pages: pagination by id, and the details dialog.
 
 import { button, dialog, tell } from "./controls.js";
 import { h } from "./dom.js";
 import { factsLine, headerList, line, part } from "./record.js";
 
-/** Each list reads records from the brokers, so it is asked for less often than numbers are. */
+/** The refresh interval of these lists. It is longer than usual, because each refresh fetches records. */
 export const LIST_MS = 5000;
 
-/** The beginning of a key or value. */
+/** Renders the beginning of a key or value. */
 export const preview = (data) => h("span", { class: "line" }, data ? line(data, null) : h("span", { class: "none" }, "none"));
 
-/** Whether a page of a list is all of it, so that its rows can be counted. */
+/** Returns whether this page holds the entire list, so that its row count is the total. */
 export const isWhole = (view, found) => !found.has_more && !view.query.after;
 
-/** The way to the next rows, and back to the first ones. */
+/** Creates the First and Next pagination buttons. */
 export function pager(view, found, refresh) {
   if (isWhole(view, found)) return null;
   const go = (after) => () => {
@@ -24,18 +24,20 @@ export function pager(view, found, refresh) {
   return h(
     "div",
     { class: "pages" },
-    h("span", {}, `${found.rows.length} at a time, the oldest of each partition first`),
+    h("span", {}, `${found.rows.length} shown, oldest first within each partition`),
     button("First", go(null), { disabled: !view.query.after }),
     button("Next", go(found.rows.at(-1)?.id), { disabled: !found.has_more }),
   );
 }
 
 /**
- * Asks for a task or a dead letter, and shows it.
+ * Fetches a task or a dead letter, and shows it in a dialog.
  *
- * path, query: what to ask. title: of the dialog. shows: the command that prints it, as `command` returns it.
- * facts: (found) => [name, value] each; those without a value are left out.
- * actions: (found) => [text, what opens its dialog] each.
+ * path, query: The API request to send.
+ * title: The dialog's title.
+ * shows: The element with the equivalent shell command, as returned by `command`.
+ * facts: (found) => a list of [name, value] pairs. Pairs without a value are omitted.
+ * actions: (found) => a list of [button label, function that opens the action's dialog].
  */
 export async function showDetails(view, { path, query, title, shows, facts, actions }) {
   let found;
@@ -44,7 +46,7 @@ export async function showDetails(view, { path, query, title, shows, facts, acti
   } catch (error) {
     return view.signal.aborted || tell(error.message, true);
   }
-  if (document.querySelector("dialog[open]")) return; // a second click came before the answer
+  if (document.querySelector("dialog[open]")) return; // the user clicked twice, and the dialog is already open
   const content = (name, title) => found[name] && part({}, found, name, title, found[name]);
   const element = dialog(view, title, (close) => h(
     "div",

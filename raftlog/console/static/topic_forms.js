@@ -1,17 +1,17 @@
-// The dialogs that make, change and delete a topic.
+// The dialogs that create, change and delete a topic.
 
 import { act, choice, field, row, text } from "./action.js";
 import { tell } from "./controls.js";
 import { h } from "./dom.js";
 
-/** The settings that most people look for: [label, what an empty field means, hint]. */
+/** The most commonly used settings, as [label, placeholder for an empty field, hint]. */
 const USUAL = {
   retention_ms: ["Keep records for", "ever", "such as 2h or 7d"],
-  retention_bytes: ["Keep in a partition", "any size", "such as 1GB or 1GiB"],
-  cleanup_policy: ["Clean up", "", "compact: the newest of a key"],
+  retention_bytes: ["Size limit per partition", "no limit", "such as 1GB or 1GiB"],
+  cleanup_policy: ["Cleanup policy", "", "compact keeps the newest record per key"],
 };
 
-/** What is in a setting's field at first: nothing if it has its default. */
+/** Returns the initial text of a setting's field, which is empty if the setting has its default. */
 const initial = (setting) => (setting.differs ? setting.value ?? "" : "");
 
 function settingField(setting) {
@@ -32,7 +32,7 @@ function settingFields(settings) {
   ];
 }
 
-/** The settings whose fields were changed. Others may have changed the rest meanwhile. */
+/** Returns only the settings that the user edited, so that concurrent changes to the others are not overwritten. */
 const changed = (settings, values) =>
   Object.fromEntries(settings.filter((each) => values[each.name].trim() !== initial(each)).map((each) => [each.name, values[each.name]]));
 
@@ -43,14 +43,14 @@ export async function createTopic(view) {
   } catch (error) {
     return view.signal.aborted || tell(error.message, true);
   }
-  if (document.querySelector("dialog[open]")) return; // a second click came before the answer
+  if (document.querySelector("dialog[open]")) return; // the user clicked twice, and the dialog is already open
   act(view, {
     action: "create-topic", title: "New topic", does: "Create the topic",
     fields: [
       field("Name", text("topic", { required: true })),
       row(
-        field("Partitions", text("partitions", { inputmode: "numeric", placeholder: "1" }), "records are ordered within each"),
-        field("Replicas", text("replicas", { placeholder: "auto" }), "auto: 3, or one on each broker"),
+        field("Partitions", text("partitions", { inputmode: "numeric", placeholder: "1" }), "records are ordered per partition"),
+        field("Replicas", text("replicas", { placeholder: "auto" }), "auto: 3, or one per broker if there are fewer"),
       ),
       settingFields(settings),
     ],
@@ -59,15 +59,15 @@ export async function createTopic(view) {
   });
 }
 
-/** found: the answer to "topics/<name>". */
+/** Opens the dialog that changes a topic. The second argument is the response of "topics/<name>". */
 export function alterTopic(view, { summary, settings: all }, done) {
-  const settings = all.filter((each) => each.name !== "segment_bytes"); // it cannot be changed
+  const settings = all.filter((each) => each.name !== "segment_bytes"); // this setting is fixed when the topic is created
   const other = (values, name) => (values[name].trim() === `${summary[name]}` ? "" : values[name]);
   act(view, {
     action: "alter-topic", title: `Change ${summary.name}`, does: "Change the topic", done,
     fields: [
       row(
-        field("Partitions", text("partitions", { inputmode: "numeric", value: summary.partitions }), "more, but never fewer"),
+        field("Partitions", text("partitions", { inputmode: "numeric", value: summary.partitions }), "can only be increased"),
         field("Replicas", text("replicas", { value: summary.replicas }), "a number, or auto"),
       ),
       settingFields(settings),

@@ -1,4 +1,4 @@
-// What a page works with. A page's module exports `open(view)`, which is called when the page is opened.
+// The View object that each page uses. A page's module exports `open(view)`, which is called on navigation.
 
 import { ask } from "./api.js";
 import { h, update } from "./dom.js";
@@ -7,7 +7,8 @@ export const EVERY_MS = 2000;
 
 export class View {
   /**
-   * main: the element for the page. params: the named parts of its path. go: (address, replace) opens a page.
+   * `main` is the element that holds the page, `params` are the named segments of its path, and `go(address,
+   * replace)` navigates to another page.
    */
   constructor(main, params, go) {
     this.main = main;
@@ -17,7 +18,7 @@ export class View {
     this.pulls = [];
   }
 
-  /** Aborted when the user leaves the page. */
+  /** An AbortSignal that fires when the user leaves the page. */
   get signal() {
     return this.left.signal;
   }
@@ -27,17 +28,17 @@ export class View {
     return document.body.classList.contains("may-write");
   }
 
-  /** Names the page in the browser's tab, if its path does not. */
+  /** Sets the title of the browser tab, for pages whose path does not provide one. */
   title(name) {
     document.title = `${name} – raftlog`;
   }
 
-  /** The parameters behind "?" in the page's address. */
+  /** The query parameters in the page's URL. */
   get query() {
     return Object.fromEntries(new URLSearchParams(location.search));
   }
 
-  /** Changes some of these parameters, so that the address can be copied. null and "" remove one. */
+  /** Updates query parameters in the URL, so that it can be shared. A value of null or "" removes a parameter. */
   setQuery(changes) {
     const query = new URLSearchParams(location.search);
     for (const [name, value] of Object.entries(changes)) {
@@ -47,32 +48,32 @@ export class View {
     history.replaceState(null, "", location.pathname + (query.size ? `?${query}` : ""));
   }
 
-  /** Asks "/api/<path>", with parameters. Raises Failure (api.js). */
+  /** Sends a GET request to "/api/<path>". Throws Failure (api.js). */
   get(path, query) {
     return ask(path, { query, signal: this.signal });
   }
 
-  /** Has "/api/<path>" change something. Needs `raftlog console --write`. */
+  /** Sends a POST request to "/api/<path>". Except for plans, this requires `raftlog console --write`. */
   post(path, body) {
     return ask(path, { body, signal: this.signal });
   }
 
-  /** Shows these elements as the page. Only what differs from those before is changed. */
+  /** Renders these elements as the page, updating only what has changed. */
   show(...children) {
     if (!this.signal.aborted) update(this.main, ...children);
   }
 
   /**
-   * Calls `pull` now and again and again, as long as the page is open and can be seen. If it fails, the page
-   * says why, and the next call may succeed. Returns a function that calls it at once, as after a click, and
-   * returns a promise for its end.
+   * Calls `pull` now, and then periodically while the page is open and visible. If a call fails, the page shows the
+   * error and keeps polling. Returns a function that triggers an immediate refresh, for example after a click, and
+   * that returns a promise for its completion.
    */
   live(pull, every = EVERY_MS) {
     let timer;
     let running = null;
     let isWanted = false;
     const run = async () => {
-      await null; // so that `running` is known
+      await null; // yield, so that `running` is assigned before this function can reset it
       clearTimeout(timer);
       while (isWanted && !this.signal.aborted) {
         isWanted = false;
@@ -89,7 +90,7 @@ export class View {
     };
     const again = () => {
       isWanted = true;
-      return (running ??= run()); // one at a time, so that an old answer never replaces a newer one
+      return (running ??= run()); // one at a time, so that an old response never replaces a newer one
     };
     const tick = () => document.hidden || again();
     document.addEventListener("visibilitychange", tick, { signal: this.signal });
@@ -98,18 +99,18 @@ export class View {
     return again;
   }
 
-  /** Says why the page cannot be shown; what it shows already stays. null: all is well again. */
+  /** Shows an error above the page's current content, or clears the error if `error` is null. */
   fail(error) {
-    if (error && error.status === undefined) console.error(error); // a fault of the page itself
+    if (error && error.status === undefined) console.error(error); // not an API failure, so a bug in the page
     const shown = this.main.querySelector(":scope > .failure");
-    if (!error || error.status === 0 || error.status === 401) return shown?.remove(); // app.js says that
+    if (!error || error.status === 0 || error.status === 401) return shown?.remove(); // the health banner shows these errors
     const text = error.message;
     if (shown) update(shown, text);
     else this.main.prepend(h("p", { class: "failure", role: "alert", key: "failure" }, text));
     if (!this.main.querySelector("h1")) this.main.prepend(h("h1", {}, document.title.split(" – ")[0]));
   }
 
-  /** Ends the page. */
+  /** Closes the page, which aborts its requests and stops its polling. */
   close() {
     this.left.abort();
   }

@@ -16,7 +16,7 @@ from selenium.webdriver.chrome.service import Service
 
 BROWSER = os.environ.get("CHROMIUM") or shutil.which("chromium")
 DRIVER = os.environ.get("CHROMEDRIVER") or shutil.which("chromedriver")
-MISSING = "no Chromium: apt-get install chromium chromium-driver"
+MISSING = "Chromium is not installed: apt-get install chromium chromium-driver"
 
 
 @contextmanager

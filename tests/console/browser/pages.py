@@ -54,7 +54,7 @@ class Pages:
         try:
             self.until(lambda: text in self.text(inside))
         except Exception as error:
-            raise AssertionError(f"{text!r} is not in: {self.text(inside)}") from error
+            raise AssertionError(f"expected {text!r} on the page, found: {self.text(inside)}") from error
 
     def text(self, inside: str = "body") -> str:
         """Return the visible text of the element that matches ``inside``, or an empty string if there is
@@ -97,7 +97,7 @@ class Pages:
             if self.focused() == text or (not is_whole and text in self.focused()):
                 return
             self.type(Keys.TAB)
-        raise AssertionError(f"the Tab key does not get to {text!r}")
+        raise AssertionError(f"could not reach {text!r} with the Tab key")
 
     def press(self, text: str) -> None:
         """Tab to the button or link with this text, and press Enter."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-pytest.importorskip("selenium", reason="no Selenium: pip install selenium")
+pytest.importorskip("selenium", reason="Selenium is not installed: pip install selenium")
 
 from selenium.webdriver.common.keys import Keys
 
@@ -66,9 +66,9 @@ def test_a_topic_is_made_changed_and_deleted(cluster: LocalCluster, pages: Pages
     assert cluster.log.describe_topic("orders").config == {"retention_ms": 7 * 86_400_000}
 
     pages.press("Change…")
-    pages.wait_for("nothing is changed yet", "dialog")
+    pages.wait_for("no changes have been entered yet", "dialog")
     pages.type(Keys.TAB, Keys.TAB, "2h", Keys.ENTER)
-    pages.wait_for("records that are older than 2h are removed for good", "dialog")
+    pages.wait_for("records older than 2h will be permanently deleted", "dialog")
     assert cluster.log.describe_topic("orders").config == {"retention_ms": 7 * 86_400_000}
     pages.tab_to("Type orders to confirm")
     pages.type("orders", Keys.ENTER)
@@ -83,7 +83,7 @@ def test_a_topic_is_made_changed_and_deleted(cluster: LocalCluster, pages: Pages
     pages.press("Delete…")
     pages.wait_for("to confirm", "dialog")
     pages.type("orders", Keys.ENTER)
-    pages.wait_for("Topic orders is deleted", "#told")
+    pages.wait_for("Topic orders was deleted", "#told")
     pages.wait_for("Topics", "h1")
     assert "orders" not in cluster.log.topics()
 
@@ -149,19 +149,19 @@ def test_dead_letters_are_read_revived_and_removed(
     pages.wait_for(MARKUP, "dialog .value")
     pages.press("Remove…")
     pages.wait_for(f"raftlog tasks remove videos {task.id}", "dialog")
-    assert pages.focused() == "Cancel", "a second Enter destroys nothing"
+    assert pages.focused() == "Cancel", "pressing Enter again must not delete anything"
     pages.press("Remove the task")
-    pages.wait_for("All tasks have ended", "main")
+    pages.wait_for("All tasks have finished", "main")
 
 
 def test_a_user_gets_a_permission_and_a_quota(cluster: LocalCluster, pages: Pages, console: Console) -> None:
     pages.open(console, "/", "Brokers")
     pages.type("gu")
-    pages.wait_for("Nobody has a password yet")
+    pages.wait_for("No users have been added yet")
     pages.driver.execute_script(BODIES)
     pages.press("New user…")
     pages.type(MARKUP, Keys.TAB, "secret", Keys.TAB, "secrets", Keys.ENTER)
-    pages.wait_for("The two passwords differ", "dialog")
+    pages.wait_for("The passwords do not match", "dialog")
     assert "secret" not in pages.text()
     pages.type(Keys.BACKSPACE, Keys.ENTER)
     pages.wait_for(MARKUP, "tbody")
@@ -176,7 +176,7 @@ def test_a_user_gets_a_permission_and_a_quota(cluster: LocalCluster, pages: Page
     pages.wait_for("read,write topic ord --prefix", "dialog")
     assert "this is the first ACL" in pages.text(".warnings")
     pages.press("Add the permission")
-    pages.wait_for("topics that begin with ord", "tbody")
+    pages.wait_for("topics starting with ord", "tbody")
 
     pages.press("Quotas 0")
     pages.press("New quota…")
@@ -236,7 +236,7 @@ def test_a_phone_has_room_for_each_page_and_dialog(
             (f"/dead-letters?topic={name}", "0:0", "0:0", "Headers"),
             (f"/tasks?topic={name}", "waiting", "Remove…", "raftlog tasks remove"),
             ("/access?of=permissions", "Quotas", "New permission…", "Operations"),
-            ("/access?of=quotas", "Users", "New quota…", "Time of a broker"),
+            ("/access?of=quotas", "Users", "New quota…", "Request time"),
             ("/queues", name, "", ""),
             ("/", "Brokers", "", ""),
             ("/brokers/0", "Settings", "", ""),

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 import msgspec
 import pytest
 
-pytest.importorskip("selenium", reason="no Selenium: pip install selenium")
+pytest.importorskip("selenium", reason="Selenium is not installed: pip install selenium")
 
 import confluent_kafka
 from selenium.webdriver.common.action_chains import ActionChains
@@ -114,13 +114,13 @@ def test_a_page_opens(pages: Pages, console: Console) -> None:
         ("/groups", "billing"),
         ("/group?name=billing", "orders"),
         ("/queues", "videos"),
-        ("/queue?topic=videos&group=workers", "Nobody takes tasks now"),
+        ("/queue?topic=videos&group=workers", "The queue has no workers right now"),
         ("/tasks?topic=videos", "waiting"),
         ("/dead-letters?topic=videos", "There are no dead letters"),
         ("/transactions", "transactions"),
-        ("/access", "Nobody has a password yet"),
-        ("/access?of=permissions", "everybody may do everything"),
-        ("/access?of=quotas", "Nobody is limited"),
+        ("/access", "No users have been added yet"),
+        ("/access?of=permissions", "all users have full access"),
+        ("/access?of=quotas", "No quotas are set"),
         ("/archive", "has no archive"),
         ("/brokers/1", "orders[0]"),
     ],
@@ -136,24 +136,26 @@ def test_what_people_read_is_right(cluster: LocalCluster, pages: Pages, console:
     labels = [pages.texts(f".charts {each}") for each in (".top", ".middle")]
     assert all(top != middle for top, middle in zip(*labels, strict=True)), labels
     scale, plot = (pages.find(f".charts {each}").rect for each in (".scale", ".plot"))
-    assert scale["x"] + scale["width"] <= plot["x"], "no label hides the curve"
+    assert scale["x"] + scale["width"] <= plot["x"], "the axis labels must not cover the curve"
     with cluster.log.consumer("orders", group="never") as consumer:
         consumer.poll(timeout=PATIENCE_S)
         pages.open(console, "/groups?search=never", "not committed")
-        pages.open(console, "/group?name=never", "so it counts from the first record")
+        pages.open(console, "/group?name=never", "lag is counted from the first record")
         pages.open(console, "/topics/orders", "200 behind, not committed")
-        pages.open(console, "/topics", "for\u00a0ever")
+        pages.open(console, "/topics", "unlimited")
 
 
 @pytest.mark.slow
 def test_columns_of_records_have_names(pages: Pages, console: Console) -> None:
     pages.open(console, "/records?topic=orders", "50 records")
     time, *others = pages.texts(".heads span")
-    assert time.startswith("Time, "), "of which time zone"
+    assert time.startswith("Time, "), "the heading must name the time zone"
     assert others == ["Partition, offset", "Key", "Value", "Size"]
     heads, cells = pages.driver.execute_script(PLACES)
     assert heads == cells
-    assert cells[4] - cells[3] > 2 * (cells[3] - cells[2]), "values get the room that short keys leave"
+    assert cells[4] - cells[3] > 2 * (cells[3] - cells[2]), (
+        "values must get the space that short keys leave free"
+    )
     pages.open(console, "/records?topic=orders&search=nowhere", "0 records found")
     assert "Partition, offset" not in pages.text("main")
 
@@ -161,7 +163,7 @@ def test_columns_of_records_have_names(pages: Pages, console: Console) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["/nowhere", "/topics/50%"])
 def test_an_address_without_a_page_says_so(pages: Pages, console: Console, path: str) -> None:
-    pages.open(console, path, "There is no such page")
+    pages.open(console, path, "Page not found")
 
 
 @pytest.mark.slow
@@ -237,7 +239,9 @@ def test_a_name_is_text_and_one_word_of_a_command(
 @pytest.mark.slow
 def test_a_link_puts_no_words_into_a_command(cluster: LocalCluster, pages: Pages, console: Console) -> None:
     cluster.log.create_topic("-linked")
-    pages.open(console, "/records?topic=-linked&from=live&partitions=0;echo%20x&key=--yes", "is not a number")
+    pages.open(
+        console, "/records?topic=-linked&from=live&partitions=0;echo%20x&key=--yes", "must be an integer"
+    )
     (shown,) = pages.texts(".command code")
     words = split_by_bash(shown)
     assert words[words.index("--json") + 1 :] == ["-p", "0;echo x", "--key", "--yes", "--", "-linked"]
@@ -268,7 +272,7 @@ def test_a_record_shows_its_json_and_large_numbers_as_they_are(pages: Pages, con
     pages.wait_for('sku: "A-7"', ".tree")
     pages.find(".choice button", "Bytes").click()
     pages.wait_for("7b 22 6f 72 64 65 72", ".value")
-    assert "lz4 of" in pages.text(".detail")
+    assert "compressed with lz4 from" in pages.text(".detail")
 
 
 def run(cluster: LocalCluster, command: str) -> list[dict[str, Any]]:
@@ -431,7 +435,7 @@ def test_another_choice_goes_on_with_it_while_a_search_or_live_runs(pages: Pages
     pages.find("[name=from] option[value='live']").click()
     pages.find("form.search .main", "Stop").click()
     pages.wait_for("Stopped", ".found")
-    pages.find(".found button", "Go on").click()
+    pages.find(".found button", "Resume").click()
     pages.wait_for("Waiting for new records", ".found")
     pages.find("form.search .main", "Stop")
     pages.find("[name=key]").send_keys("k3", Keys.ENTER)
@@ -486,7 +490,7 @@ def test_a_large_value_can_be_saved(
     pages.driver.execute_cdp_cmd("Browser.setDownloadBehavior", where)
     pages.open(console, "/records?topic=large", "1 record")
     pages.find(".record").click()
-    pages.wait_for("The first 1MB of 2.2MB", ".detail")
+    pages.wait_for("Showing the first 1MB of 2.2MB", ".detail")
     pages.find("button", "Save all 2.2MB").click()
     saved = tmp_path / "large-0-0.value"
     pages.until(lambda: saved.exists() and saved.stat().st_size == len(value))

@@ -1,4 +1,4 @@
-// Access: who can log in, who may do what, and how much.
+// The Access page: users, permissions (ACLs) and quotas.
 
 import { addPermission, addUser, LIMITS, removePermission, removeQuota, removeUser, setPassword, setQuota } from "../access_forms.js";
 import { button, link, tabs } from "../controls.js";
@@ -13,8 +13,8 @@ const name = (text) => h("strong", { class: "long" }, text);
 
 const KINDS = {
   users: {
-    name: "Users", what: "user", sort: "name", add: ["New user…", addUser], empty: "Nobody has a password yet.",
-    says: ({ login, tls }) => `${login === "required" ? "Users have to log in." : "Logins are optional: anybody gets in without one."} TLS is ${tls}.`,
+    name: "Users", what: "user", sort: "name", add: ["New user…", addUser], empty: "No users have been added yet.",
+    says: ({ login, tls }) => `${login === "required" ? "Clients must log in." : "Logins are optional, so clients can connect without one."} TLS is ${tls}.`,
     columns: (view, done) => [
       { name: "name", label: "User", sorts: true, cell: (user) => [name(user.name), user.is_me && muted(" (you)"), user.is_super && h("span", { class: "badge warn" }, "super user")] },
       { name: "permissions", label: "Permissions", right: true, sorts: true, cell: (user) => h("a", { href: link("/access", { of: "permissions", search: user.name }) }, count(user.permissions)) },
@@ -22,21 +22,21 @@ const KINDS = {
     ],
   },
   permissions: {
-    name: "Permissions", what: "permission", sort: "user", add: ["New permission…", addPermission], empty: "There are none, so everybody may do everything.",
+    name: "Permissions", what: "permission", sort: "user", add: ["New permission…", addPermission], empty: "No permissions are defined, so all users have full access.",
     says: ({ counts, super_users }) => counts.permissions > 0 &&
-      `Users may do what is allowed and not denied. Programs in the Ray cluster${super_users.length ? ` and ${super_users.join(", ")}` : ""} may do everything.`,
+      `A user can do only what is allowed and not also denied. Programs in the Ray cluster${super_users.length ? ` and ${super_users.join(", ")}` : ""} have full access.`,
     columns: (view, done) => [
       { name: "user", label: "User", sorts: true, cell: (each) => [name(each.user), h("div", { class: "narrow" }, may(each), ` ${each.operation} `, resource(each), each.host && ` from ${each.host}`)] },
-      { name: "permission", label: "May", wide: true, sorts: true, cell: may },
+      { name: "permission", label: "Access", wide: true, sorts: true, cell: may },
       { name: "operation", label: "Operation", wide: true, sorts: true, cell: (each) => each.operation },
-      { name: "resource", label: "Of", wide: true, sorts: true, cell: resource },
-      { label: "From", wide: true, cell: (each) => each.host ?? muted("anywhere") },
+      { name: "resource", label: "Resource", wide: true, sorts: true, cell: resource },
+      { label: "Client address", wide: true, cell: (each) => each.host ?? muted("any") },
       { label: "", right: true, cell: (each) => small("Remove", each.text, () => removePermission(view, done, each.text)) },
     ],
   },
   quotas: {
-    name: "Quotas", what: "quota", sort: "user", add: ["New quota…", setQuota], empty: "Nobody is limited.",
-    says: ({ counts }) => counts.quotas > 0 && "Each limit holds on each broker.",
+    name: "Quotas", what: "quota", sort: "user", add: ["New quota…", setQuota], empty: "No quotas are set.",
+    says: ({ counts }) => counts.quotas > 0 && "The limits apply to each broker separately.",
     columns: (view, done) => [
       { name: "user", label: "User", sorts: true, cell: (each) => [whose(each.user), h("div", { class: "narrow" }, limits(each))] },
       { name: "client_id", label: "Client id", sorts: true, cell: (each) => whose(each.client_id) },
@@ -50,10 +50,10 @@ const may = ({ permission }) => h("span", { class: permission === "allow" ? "goo
 
 function resource({ resource: kind, name: named, is_prefix }) {
   if (named === null) return kind === "cluster" ? "the cluster" : `all ${kind}`;
-  return [is_prefix ? `${kind}s that begin with ` : `${kind} `, name(named)];
+  return [is_prefix ? `${kind}s starting with ` : `${kind} `, name(named)];
 }
 
-const whose = (text) => (text === null ? muted("any") : text === "" ? muted("each, for itself") : name(text));
+const whose = (text) => (text === null ? muted("any") : text === "" ? muted("each one separately") : name(text));
 
 const limits = (quota) => LIMITS.filter(({ name }) => name in quota.limits).map(({ name, label, unit }) => h("div", {}, muted(`${label} `), quota.limits[name] + unit));
 
@@ -68,10 +68,10 @@ export function open(view) {
     const [text, add] = kind.add;
     view.show(
       h("header", {}, h("h1", {}, "Access"), list.search(`Search ${here}`), button(text, () => add(view, done), { class: "main" })),
-      tabs("Parts of Access", Object.entries(KINDS).map(([of, each]) => ({ name: each.name, href: link("/access", { of }), number: found.counts[of], isHere: of === here }))),
+      tabs("Access sections", Object.entries(KINDS).map(([of, each]) => ({ name: each.name, href: link("/access", { of }), number: found.counts[of], isHere: of === here }))),
       list.table(found, {
         columns: kind.columns(view, done), key: (each) => JSON.stringify([each.text, each.user, each.client_id]), label: kind.name, what: kind.what,
-        empty: list.query.search ? `No ${kind.what} fits.` : kind.empty,
+        empty: list.query.search ? `No ${kind.what} matches the search.` : kind.empty,
       }),
       h("p", { class: "muted" }, kind.says(found)),
     );

@@ -1,4 +1,4 @@
-// Archive: what the loss of all disks would cost now.
+// The Archive page: how much data would be lost if all disks failed now.
 
 import { chart } from "../chart.js";
 import { command, problemList, shell, state } from "../controls.js";
@@ -11,45 +11,45 @@ import { fact } from "./group.js";
 export function open(view) {
   view.live(async () => {
     const [seen, status] = await Promise.all([view.get("archive"), view.get("status")]);
-    shell.variables = status.variables; // the shown command needs them
+    shell.variables = status.variables; // needed for the command shown below
     if (seen.url === null) {
       const how = h("code", {}, "raftlog start --archive URL");
-      return view.show(h("h1", {}, "Archive"), h("p", { class: "empty" }, "This cluster has no archive, so it does not survive the loss of most of its disks. ", how, " gives it one."));
+      return view.show(h("h1", {}, "Archive"), h("p", { class: "empty" }, "This cluster has no archive, so it cannot survive the loss of most of its disks. To add one, use ", how, "."));
     }
-    const untold = status.problems.length > 1 ? seen.problems.filter((each) => !status.says.includes(each.what)) : []; // above the page
+    const untold = status.problems.length > 1 ? seen.problems.filter((each) => !status.says.includes(each.what)) : []; // skip problems that the health banner already shows
     view.show(
       h("header", {}, h("h1", {}, "Archive"), h("code", { class: "muted long" }, seen.url)),
       untold.length > 0 && problemList(untold),
       h(
         "section",
-        { class: "facts", "aria-label": "In numbers" },
-        fact(seen.unsaved_s === null ? "?" : `${seen.is_exact ? "" : "≥ "}${duration(seen.unsaved_s)}`, "would be missing if all disks were lost now"),
-        fact(h("span", { class: seen.left_out ? "warn" : null }, count(seen.left_out)), "partitions lack their newest records there"),
-        fact(count(seen.waiting_topics), "topics acknowledge only what it has"),
+        { class: "facts", "aria-label": "Key figures" },
+        fact(seen.unsaved_s === null ? "?" : `${seen.is_exact ? "" : "≥ "}${duration(seen.unsaved_s)}`, "of writes would be lost if all disks failed now"),
+        fact(h("span", { class: seen.left_out ? "warn" : null }, count(seen.left_out)), "partitions have records missing from the archive"),
+        fact(count(seen.waiting_topics), "topics acknowledge only archived writes"),
       ),
-      h("section", { class: "card" }, h("h2", {}, "What it has lacked, over the last 15 minutes"), chart({
-        lines: [{ label: "lacks", points: seen.history }], format: (seconds) => (seconds < 10 ? `${seconds}s` : duration(seconds)), label: "What the archive lacks", span: 900,
+      h("section", { class: "card" }, h("h2", {}, "Archive lag over the last 15 minutes"), chart({
+        lines: [{ label: "lag", points: seen.history }], format: (seconds) => (seconds < 10 ? `${seconds}s` : duration(seconds)), label: "Archive lag", span: 900,
       })),
-      h("section", {}, h("h2", {}, "Brokers"), table({ columns: COLUMNS, rows: seen.brokers, key: (each) => each.id, label: "What brokers say of the archive" })),
+      h("section", {}, h("h2", {}, "Brokers"), table({ columns: COLUMNS, rows: seen.brokers, key: (each) => each.id, label: "Archive status by broker" })),
       command("raftlog archive status"),
     );
   });
 }
 
 function says(broker) {
-  if (broker.state === "lost") return "It does not answer.";
+  if (broker.state === "lost") return "The broker does not respond.";
   const faults = [
-    broker.taken_by && `Cluster ${broker.taken_by} has gone on from it.`,
-    broker.fault && `It cannot write there: ${broker.fault}`,
-    broker.missing.length > 0 && `Missing there: ${broker.missing.join(", ")}`,
-    broker.rewritten.length > 0 && `Was missing, and is written again: ${broker.rewritten.join(", ")}`,
-    broker.unremoved && `It cannot remove what nobody needs: ${broker.unremoved}`,
+    broker.taken_by && `Cluster ${broker.taken_by} has taken over the archive.`,
+    broker.fault && `Cannot write to the archive: ${broker.fault}`,
+    broker.missing.length > 0 && `Missing from the archive: ${broker.missing.join(", ")}`,
+    broker.rewritten.length > 0 && `Was missing and has been uploaded again: ${broker.rewritten.join(", ")}`,
+    broker.unremoved && `Cannot delete obsolete objects: ${broker.unremoved}`,
   ].filter(Boolean);
-  return faults.length ? faults.map((each) => h("div", { class: "bad long" }, each)) : "It knows of no fault.";
+  return faults.length ? faults.map((each) => h("div", { class: "bad long" }, each)) : "No faults reported.";
 }
 
 const COLUMNS = [
   { label: "Broker", cell: (each) => brokerLink(each.id) },
   { label: "State", cell: (each) => state(each.state) },
-  { label: "Of the archive", cell: says },
+  { label: "Archive status", cell: says },
 ];

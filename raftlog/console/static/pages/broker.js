@@ -1,4 +1,4 @@
-// One broker: how each of its replicas is, and its settings.
+// The page for a single broker: the state of its replicas, and its settings.
 
 import { state } from "../controls.js";
 import { h } from "../dom.js";
@@ -15,21 +15,21 @@ export function open(view) {
     const broker = await view.get(`brokers/${encodeURIComponent(id)}`, { ...list.query, rows: 10 });
     const places = [["at", broker.address], ["Kafka clients at", broker.kafka], ["node", broker.node.slice(0, 12)]].filter(([, place]) => place);
     view.show(
-      h("nav", { class: "trail", "aria-label": "Where this is" }, h("a", { href: "/" }, "Overview")),
+      h("nav", { class: "trail", "aria-label": "Breadcrumb" }, h("a", { href: "/" }, "Overview")),
       h("header", {}, h("h1", {}, `Broker ${id}`), places.map(([what, place]) => h("span", { class: "muted" }, `${what} `, h("code", {}, place)))),
       broker.storage_fault && h("ul", { class: "problems" }, h("li", { class: "failing" }, broker.storage_fault)),
       h(
         "section",
-        { class: "facts", "aria-label": "In numbers" },
+        { class: "facts", "aria-label": "Key figures" },
         fact(state(broker.state), "state"),
         fact(count(broker.holds), broker.holds === 1 ? "replica" : "replicas"),
-        fact(count(broker.leads), "of them lead"),
+        fact(count(broker.leads), "of them are leaders"),
         fact(h("span", { class: broker.behind ? "warn" : null }, count(broker.behind)), "of them are behind"),
-        fact(broker.free_bytes === null ? "–" : bytes(broker.free_bytes), "free on its disk"),
+        fact(broker.free_bytes === null ? "–" : bytes(broker.free_bytes), "free disk space"),
       ),
       h("section", {}, h("header", {}, h("h2", {}, "Replicas"), list.search("Search replicas")), list.table(broker.replicas, {
         columns: COLUMNS, key: (each) => `${each.topic} ${each.partition}`, label: "Replicas", what: "replica",
-        empty: list.query.search ? "No replica fits." : "It has no replicas of topics.",
+        empty: list.query.search ? "No replica matches the search." : "This broker has no topic replicas.",
       })),
       h("section", {}, h("h2", {}, "Settings"), settings(broker)),
     );
@@ -40,7 +40,7 @@ function settings(broker) {
   if (broker.settings) {
     return [settingTables(broker.settings), h("p", { class: "muted" }, "A broker gets its settings when it starts, from ", h("code", {}, "raftlog start --config"), ".")];
   }
-  const why = broker.state === "lost" ? "The broker does not answer." : "The broker does not say: that takes the permission describe-configs of the cluster, and this release.";
+  const why = broker.state === "lost" ? "The broker does not respond." : "The broker did not report its settings. Either you lack the describe-configs permission on the cluster, or the broker runs an older release.";
   return h("p", { class: "empty" }, why);
 }
 
@@ -48,13 +48,15 @@ export const brokerLink = (id) => h("a", { href: `/brokers/${id}`, "aria-label":
 
 export const isWell = (replica) => ["leader", "in sync"].includes(replica.state);
 
-/** "orders[3]" */
+/** Renders the name of a replica's partition, such as "orders[3]". */
 export function replicaName({ topic, partition, is_internal }) {
-  if (!topic) return "the metadata";
+  if (!topic) return "cluster metadata";
   return h(is_internal ? "span" : "a", { href: !is_internal && `/topics/${topic}`, class: "long" }, `${topic}[${partition}]`);
 }
 
-/** How far a replica is behind. Only the leader can say that of a broker that does not answer, and it counts entries. */
+/**
+ * Formats a replica's lag. For an unreachable broker, only the leader knows the lag, and only in Raft log entries.
+ */
 export function behindBy({ lag, lag_entries }) {
   if (lag) return counted(lag, "offset");
   if (lag_entries) return `${amount(lag_entries)} ${lag_entries === 1 ? "entry" : "entries"}`;
@@ -62,8 +64,8 @@ export function behindBy({ lag, lag_entries }) {
 }
 
 const COLUMNS = [
-  { name: "topic", label: "Of", sorts: true, cell: replicaName },
+  { name: "topic", label: "Partition", sorts: true, cell: replicaName },
   { name: "state", label: "State", sorts: true, cell: ({ replica }) => [state(replica.state), h("div", { class: "narrow muted" }, replica.reason)] },
   { name: "lag", label: "Behind by", right: true, sorts: true, cell: ({ replica }) => (isWell(replica) ? "–" : behindBy(replica)) },
-  { label: "Why", wide: true, cell: ({ replica }) => replica.reason },
+  { label: "Reason", wide: true, cell: ({ replica }) => replica.reason },
 ];

@@ -1,4 +1,4 @@
-// One group: its members, how far it is behind in each partition, and the reset of its offsets.
+// The page for a single group: its members, its lag in each partition, and the dialog that resets its offsets.
 
 import { onlyReads } from "../action.js";
 import { chart, spark } from "../chart.js";
@@ -16,7 +16,7 @@ export function open(view) {
     const group = await view.get("group", { name, ...list.query });
     const seen = group.summary;
     view.show(
-      h("nav", { class: "trail", "aria-label": "Where this is" }, h("a", { href: "/groups" }, "Groups")),
+      h("nav", { class: "trail", "aria-label": "Breadcrumb" }, h("a", { href: "/groups" }, "Groups")),
       h(
         "header",
         {},
@@ -25,18 +25,18 @@ export function open(view) {
       ),
       h(
         "section",
-        { class: "facts", "aria-label": "In numbers" },
+        { class: "facts", "aria-label": "Key figures" },
         fact(amount(seen.lag), "records behind"),
         fact(...trendFact(seen)),
         fact(state(seen.state), `epoch ${count(group.epoch)}`),
         fact(count(seen.members), seen.members === 1 ? "member" : "members"),
       ),
-      h("section", { class: "card" }, h("h2", {}, "Records behind, over the last hour"), chart({
-        lines: [{ label: "behind", points: seen.history }], format: rate, label: "Lag", span: 3600,
+      h("section", { class: "card" }, h("h2", {}, "Lag in records over the last hour"), chart({
+        lines: [{ label: "lag", points: seen.history }], format: rate, label: "Lag", span: 3600,
       })),
       h("section", {}, h("h2", {}, "Members"), table({
         columns: MEMBERS, rows: group.members, key: (member) => member.id, label: "Members",
-        empty: "The group has no members now.",
+        empty: "The group has no members right now.",
       })),
       h("section", {}, h("header", {}, h("h2", {}, "Partitions"), list.search("Search partitions")), list.table(group.offsets, {
         columns: PARTITIONS, key: (each) => `${each.topic} ${each.partition}`, label: "Partitions", what: "partition",
@@ -46,35 +46,35 @@ export function open(view) {
   });
 }
 
-/** A number that stands out, with what it counts. */
+/** Renders a key figure with its caption, optionally as a link. */
 export const fact = (value, what, href) => h(href ? "a" : "div", { class: "fact", href }, h("strong", {}, value), h("span", {}, what));
 
 function trendFact({ lag, trend, doubt }) {
-  if (doubt) return [doubt, "so it counts from the first record"];
+  if (doubt) return [doubt, "lag is counted from the first record"];
   if (!lag) return ["up to date", "trend"];
-  if (trend === null || Math.abs(trend) < SLOW) return ["stays behind", "trend"];
-  return trend > 0 ? [`+${rate(trend)}/s`, "falls further behind"] : [duration(lag / -trend), "until it is up to date"];
+  if (trend === null || Math.abs(trend) < SLOW) return ["not catching up", "trend"];
+  return trend > 0 ? [`+${rate(trend)}/s`, "falling further behind"] : [duration(lag / -trend), "until caught up"];
 }
 
-/** Enough of a member's id to tell it from the others: it ends with a UUID. */
+/** Shortens a member id to the first 8 characters of the UUID at its end. */
 const short = (id) => id.slice(-36).slice(0, 8);
 
 const MEMBERS = [
   { label: "Member", cell: (member) => h("code", { title: member.id }, short(member.id)) },
   { label: "State", cell: (member) => state(member.state) },
   {
-    label: "Holds",
+    label: "Assigned partitions",
     cell: (member) => {
       const held = Object.entries(member.partitions);
-      return held.length ? held.map(([topic, indices], at) => [at ? ", " : "", h("a", { href: `/topics/${topic}` }, topic), ` ${ranges(indices)}`]) : "nothing";
+      return held.length ? held.map(([topic, indices], at) => [at ? ", " : "", h("a", { href: `/topics/${topic}` }, topic), ` ${ranges(indices)}`]) : "none";
     },
   },
-  { label: "Behind", right: true, cell: (member) => amount(member.lag) },
+  { label: "Lag", right: true, cell: (member) => amount(member.lag) },
   { label: "Process", wide: true, cell: (member) => h("code", {}, member.client) },
   { label: "Host", wide: true, cell: (member) => h("code", {}, member.host) },
 ];
 
-/** "0–3, 7" */
+/** Formats sorted numbers as ranges, such as "0–3, 7". */
 export function ranges(numbers) {
   const found = [];
   for (const number of numbers) {
@@ -88,7 +88,7 @@ export function ranges(numbers) {
 const PARTITIONS = [
   { name: "topic", label: "Topic", sorts: true, cell: (each) => h("a", { href: `/topics/${each.topic}` }, each.topic) },
   { name: "partition", label: "Partition", sorts: true, cell: (each) => each.partition },
-  { name: "lag", label: "Behind", right: true, sorts: true, cell: (each) => amount(each.lag) },
+  { name: "lag", label: "Lag", right: true, sorts: true, cell: (each) => amount(each.lag) },
   { label: "Last hour", wide: true, cell: (each) => spark(each.history, `Lag of partition ${each.partition} over the last hour`) },
   { name: "committed", label: "Committed", right: true, wide: true, sorts: true, cell: (each) => (each.committed === null ? h("span", { class: "muted" }, "not committed") : count(each.committed)) },
   { name: "end", label: "End", right: true, wide: true, sorts: true, cell: (each) => count(each.end) },
@@ -97,11 +97,11 @@ const PARTITIONS = [
 
 // -- reset ---------------------------------------------------------------------------------------------------
 
-const PLACES = [["earliest", "the first record there is"], ["latest", "the end"], ["time", "a time"], ["offset", "an offset of one partition"]];
+const PLACES = [["earliest", "the earliest record"], ["latest", "the end"], ["time", "a time"], ["offset", "an offset in one partition"]];
 
 function openReset(view, name, group) {
   const wish = { topic: group.topics[0][0], to: "time", time: localTime(Date.now() - 3600e3), partition: 0, offset: 0 };
-  let seen = null; // the preview of the present wish
+  let seen = null; // the preview for the current input
   let problem = "";
   let asked = 0;
   const body = h("div", { class: "reset" });
@@ -126,7 +126,7 @@ function openReset(view, name, group) {
       const offsets = Object.fromEntries(seen.rows.map((row) => [row.partition, row.offset]));
       await view.post("group/reset", { group: name, topic: wish.topic, offsets });
       element.close();
-      tell(`Group ${name} is reset.`);
+      tell(`The offsets of group ${name} were reset.`);
     } catch (error) {
       problem = error.message;
       show();
@@ -146,7 +146,7 @@ function openReset(view, name, group) {
       ),
       problem && h("p", { class: "failure", role: "alert" }, problem),
       h("div", { class: "preview", "aria-live": "polite" }, seen ? preview(seen) : !problem && h("p", { class: "muted" }, "Looking up the offsets…")),
-      group.members.length > 0 && h("p", { class: "note" }, "The group has members. Stop them first: while they run, only they can commit offsets."),
+      group.members.length > 0 && h("p", { class: "note" }, "The group has active members. Stop them first, because only they can commit offsets while they run."),
       !view.mayWrite && onlyReads(),
       command("raftlog groups reset", [name, wish.topic], shell(wish)),
       h(
@@ -162,7 +162,7 @@ function openReset(view, name, group) {
 
 const field = (label, input) => h("label", {}, label && h("span", {}, label), input);
 
-/** What the time field takes: the local time, without its zone. */
+/** Formats a timestamp for a datetime-local input, which takes local time without a zone. */
 const localTime = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * 60e3).toISOString().slice(0, 19);
 
 const where = ({ to, time, partition, offset }) =>
@@ -174,21 +174,21 @@ const shell = ({ to, time, partition, offset }) =>
 function preview({ rows, skips, repeats }) {
   const says = [skips && `skips ${counted(skips, "record")}`, repeats && `reads ${counted(repeats, "record")} again`].filter(Boolean).join(" and ");
   const isFirst = rows.some((row) => row.committed === null);
-  const otherwise = isFirst ? "The group gets its first offsets here." : "This changes nothing in what the group reads.";
+  const otherwise = isFirst ? "This commits offsets where the group has none yet." : "This does not change what the group reads.";
   const columns = [
     { label: "Partition", cell: (row) => row.partition },
     { label: "Committed", right: true, cell: (row) => (row.committed === null ? "–" : count(row.committed)) },
-    { label: "Then", right: true, cell: (row) => count(row.offset) },
+    { label: "New offset", right: true, cell: (row) => count(row.offset) },
     { label: "", cell: (row) => moved(row) },
   ];
   return [
     h("p", {}, h("strong", {}, says ? `The group ${says}.` : otherwise)),
-    h("div", { class: "scroll" }, table({ columns, rows, key: (row) => row.partition, label: "What the reset does" })),
+    h("div", { class: "scroll" }, table({ columns, rows, key: (row) => row.partition, label: "Effect of the reset" })),
   ];
 }
 
 function moved({ committed, moves }) {
-  if (committed === null) return h("span", { class: "muted" }, "had none");
-  if (!moves) return h("span", { class: "muted" }, "stays");
+  if (committed === null) return h("span", { class: "muted" }, "first commit");
+  if (!moves) return h("span", { class: "muted" }, "unchanged");
   return moves > 0 ? h("span", { class: "warn" }, `skips ${count(moves)}`) : `repeats ${count(-moves)}`;
 }

@@ -1,4 +1,4 @@
-// Groups: who is behind, and whether that gets better.
+// The Groups page: each consumer group's lag, and whether it is growing or shrinking.
 
 import { spark } from "../chart.js";
 import { state } from "../controls.js";
@@ -18,31 +18,31 @@ export function open(view) {
         key: (group) => group.name,
         label: "Consumer groups",
         what: "group",
-        empty: list.query.search ? "No group has such a name or topic." : "No consumer group has read anything yet.",
+        empty: list.query.search ? "No group matches the search." : "No consumer group has read anything yet.",
       }),
     );
   });
 }
 
-/** A lag that changes by fewer records per second stays as it is. */
+/** A lag that changes by fewer records per second than this is considered steady. */
 export const SLOW = 0.05;
 
-/** Groups that are no further behind need no attention. */
+/** A growing lag is highlighted only if it exceeds this number of records. */
 const FEW = 1000;
 
-/** Where a lag is going, in words. */
+/** Describes the trend of a group's lag in words. */
 function trend({ lag, trend, doubt }) {
   if (doubt) return doubt;
   if (!lag) return "up to date";
-  if (trend === null || Math.abs(trend) < SLOW) return "stays behind";
-  return trend > 0 ? `falls behind by ${rate(trend)}/s` : `up to date in ${duration(lag / -trend)}`;
+  if (trend === null || Math.abs(trend) < SLOW) return "not catching up";
+  return trend > 0 ? `falling behind by ${rate(trend)}/s` : `up to date in ${duration(lag / -trend)}`;
 }
 
 const COLUMNS = [
   { name: "name", label: "Group", sorts: true, cell: (group) => h("a", { href: groupLink(group.name), class: "name" }, group.name) },
   { name: "state", label: "State", wide: true, sorts: true, cell: (group) => state(group.state) },
   { name: "members", label: "Members", right: true, wide: true, sorts: true, cell: (group) => count(group.members) },
-  { name: "lag", label: "Behind", right: true, sorts: true, cell: (group) => amount(group.lag) },
+  { name: "lag", label: "Lag", right: true, sorts: true, cell: (group) => amount(group.lag) },
   { name: "trend", label: "Trend", sorts: true, cell: (group) => h("span", { class: group.trend > SLOW && group.lag > FEW ? "warn" : "muted" }, trend(group)) },
   { label: "Last hour", wide: true, cell: (group) => spark(group.history, `Lag of ${group.name} over the last hour`) },
   { label: "Topics", wide: true, cell: (group) => group.topics.slice(0, 3).map((topic, at) => [at ? ", " : "", h("a", { href: `/topics/${topic}` }, topic)]).concat(group.topics.length > 3 ? [` and ${group.topics.length - 3} more`] : []) },

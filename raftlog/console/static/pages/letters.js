@@ -1,4 +1,4 @@
-// The dead letters of one queue: the tasks that have failed for good.
+// The Dead letters page of a queue: the tasks that have failed permanently.
 
 import { act } from "../action.js";
 import { button, command } from "../controls.js";
@@ -11,7 +11,7 @@ import { queueHead } from "./queue.js";
 
 export function open(view) {
   const { topic, group = "workers" } = view.query;
-  view.title(`Dead letters of ${topic}`);
+  view.title(`Dead letters in ${topic}`);
   const change = (action, verb) => (letter) => () => act(view, {
     action,
     title: letter === "all" ? `${verb} all dead letters of ${topic}?` : `${verb} dead letter ${letter}?`,
@@ -28,17 +28,17 @@ export function open(view) {
       actions: () => [["Remove…", remove(id)], ["Revive…", revive(id)]],
     });
   };
-  const why = (letter) => h("span", { class: "line bad", title: letter.reason }, letter.reason ?? "no reason is given");
+  const why = (letter) => h("span", { class: "line bad", title: letter.reason }, letter.reason ?? "no reason given");
   const small = (verb, open, { id }) => button(`${verb}…`, open(id), { class: "small", "aria-label": `${verb} dead letter ${id}` });
   const columns = [
-    { label: "Letter", cell: (letter) => [button(letter.id, () => show(letter.id), { class: "link id" }), h("div", { class: "narrow" }, why(letter), preview(letter.value))] },
-    { label: "Why it has failed", wide: true, cell: why },
+    { label: "Dead letter", cell: (letter) => [button(letter.id, () => show(letter.id), { class: "link id" }), h("div", { class: "narrow" }, why(letter), preview(letter.value))] },
+    { label: "Failure reason", wide: true, cell: why },
     { label: "Value", wide: true, cell: (letter) => preview(letter.value) },
     { label: "Attempts", right: true, wide: true, cell: (letter) => (letter.attempts === null ? "–" : count(letter.attempts)) },
     { label: "Age", right: true, wide: true, cell: (letter) => h("span", { title: timeOf(letter.timestamp_ms) }, duration((Date.now() - letter.timestamp_ms) / 1000)) },
     { label: "", right: true, cell: (letter) => h("span", { class: "buttons" }, small("Revive", revive, letter), small("Remove", remove, letter)) },
   ];
-  const from = () => h("label", { class: "source" }, "In the topic ", h("input", {
+  const from = () => h("label", { class: "source" }, "Dead-letter topic ", h("input", {
     own: true, value: view.query.source ?? "", placeholder: `${topic}.dead`, autocapitalize: "off", spellcheck: "false",
     onchange: (event) => {
       view.setQuery({ source: event.target.value.trim(), after: null });
@@ -61,6 +61,6 @@ export function open(view) {
 const facts = (letter) => [
   ["Task", letter.task],
   ["Group", letter.group],
-  ["Put at", timeOf(letter.timestamp_ms)],
+  ["Enqueued at", timeOf(letter.timestamp_ms)],
   ["Attempts", letter.attempts],
 ];

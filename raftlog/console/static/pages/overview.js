@@ -1,4 +1,4 @@
-// Overview: whether all is well, how much goes in and out, and what the brokers are doing.
+// The Overview page: the cluster's health, its traffic, and the activity of each broker.
 
 import { chart } from "../chart.js";
 import { state } from "../controls.js";
@@ -13,7 +13,7 @@ const SPAN_S = 900;
 export function open(view) {
   view.live(async () => {
     const seen = await view.get("overview");
-    if (!seen.brokers) return view.show(h("h1", {}, "Overview"), h("p", { class: "empty" }, "No broker has answered yet."));
+    if (!seen.brokers) return view.show(h("h1", {}, "Overview"), h("p", { class: "empty" }, "No broker has responded yet."));
     view.show(
       h("h1", {}, "Overview"),
       numbers(seen),
@@ -25,15 +25,15 @@ export function open(view) {
 }
 
 function numbers(seen) {
-  const alive = seen.brokers.filter((broker) => broker.state !== "lost").length; // draining ones serve, too
+  const alive = seen.brokers.filter((broker) => broker.state !== "lost").length; // draining brokers still serve requests
   return h(
     "section",
-    { class: "facts", "aria-label": "In numbers" },
+    { class: "facts", "aria-label": "Key figures" },
     fact(alive === seen.brokers.length ? alive : `${alive} of ${seen.brokers.length}`, alive === 1 ? "broker alive" : "brokers alive"),
     fact(amount(seen.topics), seen.topics === 1 ? "topic" : "topics", "/topics"),
     fact(amount(seen.partitions), `${seen.partitions === 1 ? "partition" : "partitions"}${seen.internal ? `, and\u00a0${count(seen.internal)}\u00a0internal` : ""}`),
     fact(amount(seen.records), "records"),
-    fact(bytes(seen.size_bytes), "in each replica"),
+    fact(bytes(seen.size_bytes), "stored per replica"),
     fact(amount(seen.groups), seen.groups === 1 ? "group" : "groups", "/groups"),
     seen.dead !== null && fact(h("span", { class: seen.dead ? "bad" : null }, amount(seen.dead)), seen.dead === 1 ? "dead letter" : "dead letters", "/queues?sort=-dead"),
   );
@@ -66,19 +66,19 @@ function behind({ behind: causes, more_behind }) {
   const which = ({ partitions, named, has_metadata }) => [
     named.map((row, at) => [at ? ", " : "", replicaName(row)]),
     partitions > named.length && ` and ${count(partitions - named.length)} more`,
-    has_metadata && (partitions ? ", and the metadata" : "the metadata"),
+    has_metadata && (partitions ? ", and the cluster metadata" : "cluster metadata"),
   ];
   const columns = [
     { label: "Broker", cell: (cause) => brokerLink(cause.broker) },
     { label: "State", cell: (cause) => [state(cause.state), h("div", { class: "narrow muted" }, cause.reason, h("br"), many(cause))] },
     { label: "Partitions", right: true, wide: true, cell: (cause) => [count(cause.partitions), cause.internal > 0 && h("div", { class: "muted" }, `and ${count(cause.internal)} internal`)] },
     { label: "Behind by up to", right: true, cell: behindBy },
-    { label: "Why", wide: true, cell: (cause) => cause.reason },
-    { label: "Which", wide: true, cell: which },
+    { label: "Reason", wide: true, cell: (cause) => cause.reason },
+    { label: "Affected", wide: true, cell: which },
   ];
   return [
     table({ columns, rows: causes, key: (cause) => `${cause.broker} ${cause.state} ${cause.reason}`, label: "Replicas that are behind" }),
-    more_behind > 0 && h("p", { class: "muted" }, `The pages of the brokers have ${counted(more_behind, "more reason")}.`),
+    more_behind > 0 && h("p", { class: "muted" }, `The broker pages show ${counted(more_behind, "more reason")}.`),
   ];
 }
 
@@ -86,8 +86,8 @@ function brokers(found) {
   const columns = [
     { label: "Broker", cell: (broker) => brokerLink(broker.id) },
     { label: "State", cell: (broker) => state(broker.state) },
-    { label: "Doing", cell: doing },
-    { label: "Leads", right: true, wide: true, cell: (broker) => count(broker.leaders) },
+    { label: "Activity", cell: doing },
+    { label: "Leaders", right: true, wide: true, cell: (broker) => count(broker.leaders) },
     { label: "Replicas", right: true, wide: true, cell: (broker) => count(broker.replicas) },
     { label: "Disk free", right: true, cell: (broker) => (broker.free_bytes === null ? "–" : bytes(broker.free_bytes)) },
     { label: "Node", wide: true, cell: (broker) => h("code", { title: broker.node }, broker.node.slice(0, 12)) },
@@ -97,11 +97,11 @@ function brokers(found) {
 }
 
 function doing(broker) {
-  if (broker.state === "lost") return "does not answer";
+  if (broker.state === "lost") return "not responding";
   const all = [];
   if (broker.storage_fault) all.push(h("span", { class: "bad" }, broker.storage_fault));
-  if (broker.state === "draining") all.push(`hands over ${counted(broker.replicas, "replica")}`);
-  if (broker.behind) all.push(`is behind with ${counted(broker.behind, "replica")}`);
+  if (broker.state === "draining") all.push(`handing over ${counted(broker.replicas, "replica")}`);
+  if (broker.behind) all.push(`behind on ${counted(broker.behind, "replica")}`);
   if (broker.rates?.elections) all.push(`won ${counted(broker.rates.elections, "election")}`);
   if (broker.rates?.records_in) all.push(`writes ${rate(broker.rates.records_in)} records/s`);
   if (broker.rates?.bytes_out) all.push(`sends ${bytes(broker.rates.bytes_out)}/s`);

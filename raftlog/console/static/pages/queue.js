@@ -1,4 +1,4 @@
-// One queue: its workers, and its tasks in each partition.
+// The page for a single queue: its workers, and its task counts in each partition.
 
 import { chart } from "../chart.js";
 import { link, tabs } from "../controls.js";
@@ -19,19 +19,19 @@ export function open(view) {
       queueHead(seen, "/queue"),
       h(
         "section",
-        { class: "facts", "aria-label": "In numbers" },
+        { class: "facts", "aria-label": "Key figures" },
         fact(dead(seen), seen.dead === 1 ? "dead letter" : "dead letters", queueLink(seen, "/dead-letters")),
         ["waiting", "running", "delayed"].map((state) => fact(amount(seen[state]), state, link("/tasks", { topic, group, state }))),
         fact(amount(seen.failed), "of these have failed before"),
-        fact(age(seen.oldest_s), "since the oldest was put"),
+        fact(age(seen.oldest_s), "age of the oldest task"),
         fact(workers(seen), seen.workers === 1 ? "worker" : "workers"),
       ),
-      h("section", { class: "card" }, h("h2", {}, "Tasks that are not finished, over the last hour"), chart({
+      h("section", { class: "card" }, h("h2", {}, "Unfinished tasks over the last hour"), chart({
         lines: [{ label: "tasks", points: seen.history }], format: rate, label: "Tasks", span: 3600,
       })),
       h("section", {}, h("h2", {}, "Workers"), table({
         columns: WORKERS, rows: queue.workers, key: ([name]) => name, label: "Workers",
-        empty: "Nobody takes tasks now.",
+        empty: "The queue has no workers right now.",
       })),
       h("section", {}, h("h2", {}, "Partitions"), list.table(queue.partitions, {
         columns: PARTITIONS, key: (each) => each.partition, label: "Partitions", what: "partition",
@@ -40,19 +40,19 @@ export function open(view) {
   });
 }
 
-/** What is above the three pages of a queue. numbers: those that the page has just counted itself. */
+/** Renders the header and tabs of a queue's three pages. `numbers` overrides the sampled counts with newer ones. */
 export function queueHead(queue, here, numbers = {}) {
   const { tasks = queue.waiting + queue.running + queue.delayed, letters = queue.dead } = numbers;
   const tab = (name, path, number, isBad) => ({ name, href: queueLink(queue, path), number, isBad, isHere: path === here });
   return [
-    h("nav", { class: "trail", "aria-label": "Where this is" }, h("a", { href: "/queues" }, "Queues")),
+    h("nav", { class: "trail", "aria-label": "Breadcrumb" }, h("a", { href: "/queues" }, "Queues")),
     h(
       "header",
       {},
-      h("h1", {}, queue.topic, queue.group !== "workers" && h("span", { class: "muted" }, ` of ${queue.group}`)),
+      h("h1", {}, queue.topic, queue.group !== "workers" && h("span", { class: "muted" }, ` (group ${queue.group})`)),
       h("a", { class: "button", href: `/topics/${encodeURIComponent(queue.topic)}` }, "Topic"),
     ),
-    tabs("Parts of the queue", [tab("Summary", "/queue"), tab("Tasks", "/tasks", tasks), tab("Dead letters", "/dead-letters", letters, letters > 0)]),
+    tabs("Queue sections", [tab("Summary", "/queue"), tab("Tasks", "/tasks", tasks), tab("Dead letters", "/dead-letters", letters, letters > 0)]),
   ];
 }
 
@@ -67,6 +67,6 @@ const PARTITIONS = [
   { name: "running", label: "Running", right: true, sorts: true, cell: (each) => amount(each.running) },
   { name: "delayed", label: "Delayed", right: true, sorts: true, cell: (each) => amount(each.delayed) },
   { name: "failed", label: "Failed before", right: true, wide: true, sorts: true, cell: (each) => amount(each.failed) },
-  { name: "start", label: "Finished below", right: true, wide: true, sorts: true, cell: (each) => count(each.start) },
+  { name: "start", label: "First unfinished offset", right: true, wide: true, sorts: true, cell: (each) => count(each.start) },
   { name: "end", label: "End", right: true, wide: true, sorts: true, cell: (each) => count(each.end) },
 ];

@@ -1,4 +1,4 @@
-// Queues of tasks: what waits, and whether somebody works on it.
+// The Queues page: each queue's task counts and workers.
 
 import { spark } from "../chart.js";
 import { link } from "../controls.js";
@@ -15,9 +15,9 @@ export function open(view) {
       list.table(found, {
         columns: COLUMNS,
         key: (queue) => `${queue.topic} ${queue.group}`,
-        label: "Queues of tasks",
+        label: "Task queues",
         what: "queue",
-        empty: list.query.search ? "No queue has such a name." : "No worker has taken tasks from a topic yet.",
+        empty: list.query.search ? "No queue matches the search." : "No worker has taken tasks from a topic yet.",
       }),
     );
   });
@@ -25,23 +25,23 @@ export function open(view) {
 
 export const age = (seconds) => (seconds === null ? "–" : duration(seconds));
 
-/** Tasks that wait while nobody takes them need attention. */
+/** Renders a queue's number of workers, as a warning if tasks are waiting and there are no workers. */
 export const workers = ({ workers, waiting }) => h("span", { class: !workers && waiting ? "warn" : null }, workers ? count(workers) : "none");
 
-/** How many dead letters a queue has. */
-export const dead = (queue) => (queue.dead === null ? h("span", { title: "Their leader does not say" }, "?") : h("span", { class: queue.dead ? "bad" : null }, amount(queue.dead)));
+/** Renders a queue's number of dead letters. */
+export const dead = (queue) => (queue.dead === null ? h("span", { title: "Unknown: the leader of the dead-letter topic did not report a count" }, "?") : h("span", { class: queue.dead ? "bad" : null }, amount(queue.dead)));
 
 export const queueLink = ({ topic, group }, path = "/queue") => link(path, { topic, group });
 
 const COLUMNS = [
   { name: "topic", label: "Queue", sorts: true, cell: (queue) => h("a", { href: queueLink(queue), class: "name" }, queue.topic) },
   { name: "group", label: "Group", wide: true, sorts: true, cell: (queue) => queue.group },
-  { name: "dead", label: "Dead", right: true, sorts: true, cell: (queue) => h("a", { href: queueLink(queue, "/dead-letters"), title: "Its dead letters" }, dead(queue)) },
+  { name: "dead", label: "Dead", right: true, sorts: true, cell: (queue) => h("a", { href: queueLink(queue, "/dead-letters"), title: "Show the dead letters" }, dead(queue)) },
   { name: "waiting", label: "Waiting", right: true, sorts: true, cell: (queue) => amount(queue.waiting) },
   { name: "running", label: "Running", right: true, wide: true, sorts: true, cell: (queue) => amount(queue.running) },
   { name: "delayed", label: "Delayed", right: true, wide: true, sorts: true, cell: (queue) => amount(queue.delayed) },
   { name: "failed", label: "Failed before", right: true, wide: true, sorts: true, cell: (queue) => amount(queue.failed) },
   { name: "oldest_s", label: "Oldest", right: true, wide: true, sorts: true, cell: (queue) => age(queue.oldest_s) },
   { name: "workers", label: "Workers", right: true, sorts: true, cell: workers },
-  { label: "Last hour", wide: true, cell: (queue) => spark(queue.history, `Open tasks of ${queue.topic} over the last hour`) },
+  { label: "Last hour", wide: true, cell: (queue) => spark(queue.history, `Unfinished tasks in ${queue.topic} over the last hour`) },
 ];

@@ -1,4 +1,4 @@
-// Records: browses and searches a topic, and follows it live.
+// The Records page: browses and searches a topic, or follows it live.
 
 import { download, lines } from "../api.js";
 import { markerOf } from "../content.js";
@@ -24,7 +24,7 @@ export async function open(view) {
   const page = new Page(view, topic);
   try {
     const [found, status] = await Promise.all([view.get(`topics/${encodeURIComponent(topic)}`), view.get("status")]);
-    shell.variables = status.variables; // the shown commands need them
+    shell.variables = status.variables; // needed for the commands that the page shows
     page.show(found.summary.partitions);
     page.search();
   } catch (error) {
@@ -39,12 +39,12 @@ function choose(view) {
   let latest = null;
   const input = h("input", {
     type: "search",
-    placeholder: "Which topic?",
-    "aria-label": "Which topic?",
+    placeholder: "Choose a topic",
+    "aria-label": "Choose a topic",
     oninput: () => (latest = refresh()),
     onkeydown: async (event) => {
       if (event.key !== "Enter") return;
-      await latest; // what is shown until then does not belong to the whole text
+      await latest; // wait for the results of the complete search text
       list.querySelector("a")?.click();
     },
   });
@@ -54,7 +54,7 @@ function choose(view) {
     const found = await view.get("topics", { search: input.value, rows: 20 });
     update(list, found.rows.length
       ? found.rows.map(({ name, records }) => h("li", { key: name }, h("a", { href: `/records?topic=${encodeURIComponent(name)}` }, h("strong", {}, name), h("span", {}, counted(records, "record")))))
-      : h("li", { class: "muted" }, "There is no such topic."));
+      : h("li", { class: "muted" }, "No matching topic."));
   });
 }
 
@@ -67,7 +67,7 @@ class Page {
     this.running = null;
     this.ranges = new Map();
     this.status = h("p", { role: "status", class: "search-status" });
-    this.bar = h("progress", { max: 1, value: 0, "aria-label": "Searched", hidden: true });
+    this.bar = h("progress", { max: 1, value: 0, "aria-label": "Search progress", hidden: true });
     this.shell = h("div", { class: "shell" });
     this.rows = h("ol", { class: "records", "aria-label": `Records of ${topic}`, onkeydown: move });
     this.list = h("div", { class: "list" }, heads(), this.rows);
@@ -78,7 +78,7 @@ class Page {
     view.signal.addEventListener("abort", () => this.stop());
   }
 
-  /** What the address says. */
+  /** The search parameters in the page's URL. */
   get wish() {
     const { from = "newest", at = "", partitions, key, search, hidden } = this.view.query;
     return { from, at, partitions, key, search, hidden };
@@ -95,7 +95,7 @@ class Page {
       else place.min = 0;
       place.setAttribute("aria-label", kind === "time" ? "Time, in your time zone" : "Offset");
     };
-    const start = h("select", { name: "from", "aria-label": "Where to begin", value: from, onchange: () => { place.value = ""; dress(); if (place.hidden) form.requestSubmit(); else place.focus(); } },
+    const start = h("select", { name: "from", "aria-label": "Starting point", value: from, onchange: () => { place.value = ""; dress(); if (place.hidden) form.requestSubmit(); else place.focus(); } },
       FROM.map(([value, text]) => h("option", { value }, text)));
     dress();
     const submit = () => form.requestSubmit();
@@ -109,16 +109,16 @@ class Page {
             h("option", { value: "" }, `All ${partitions} partitions`),
             chosen.includes(",") && h("option", { value: chosen }, `Partitions ${chosen}`),
             Array.from({ length: partitions }, (_, each) => h("option", { value: each }, `Partition ${each}`)))
-        : h("input", { name: "partitions", value: chosen, placeholder: `All ${count(partitions)} partitions`, "aria-label": "Partitions, with commas between them", pattern: "[0-9, ]*" })),
-      h("input", { name: "key", value: key, placeholder: "Key", "aria-label": "Key: exactly this one", title: "Exactly this key. Bytes: hex:00ff" }),
-      h("input", { name: "search", type: "search", value: search, placeholder: "Search keys and values  /", "aria-label": "Search keys and values", "aria-keyshortcuts": "/", title: "Text in lower case is also found in upper case. Bytes: hex:00ff" }),
+        : h("input", { name: "partitions", value: chosen, placeholder: `All ${count(partitions)} partitions`, "aria-label": "Partitions, separated by commas", pattern: "[0-9, ]*" })),
+      h("input", { name: "key", value: key, placeholder: "Key", "aria-label": "Exact key", title: "Matches this exact key. Enter bytes as hex:00ff" }),
+      h("input", { name: "search", type: "search", value: search, placeholder: "Search keys and values  /", "aria-label": "Search keys and values", "aria-keyshortcuts": "/", title: "An all-lowercase search ignores case. Enter bytes as hex:00ff" }),
       this.submit,
-      h("label", { title: "Records of aborted and open transactions, and the markers at their ends" },
+      h("label", { title: "Include the records of aborted and open transactions, and transaction markers" },
         h("input", { type: "checkbox", name: "hidden", value: "1", checked: hidden === "1", onchange: submit }), " show aborted"),
     );
     this.view.show(
-      h("nav", { class: "trail", "aria-label": "Where this is" }, h("a", { href: "/topics" }, "Topics"), " ", h("a", { href: `/topics/${this.topic}` }, this.topic)),
-      h("header", {}, h("h1", {}, `Records of ${this.topic}`), h("a", { class: "button", href: "/records" }, "Another topic"), button("Send a record…", () => sendRecord(this.view, this.topic, () => this.sent()))),
+      h("nav", { class: "trail", "aria-label": "Breadcrumb" }, h("a", { href: "/topics" }, "Topics"), " ", h("a", { href: `/topics/${this.topic}` }, this.topic)),
+      h("header", {}, h("h1", {}, `Records of ${this.topic}`), h("a", { class: "button", href: "/records" }, "Switch topic"), button("Send a record…", () => sendRecord(this.view, this.topic, () => this.sent()))),
       form,
       h("div", { class: "found" }, this.status, this.bar),
       this.shell,
@@ -132,7 +132,10 @@ class Page {
     }, { rootMargin: "400px" }).observe(this.after);
   }
 
-  /** Stops the search if the button says so. Enter in a field also clicks it, and wants the new search. */
+  /**
+   * Stops the search if the user pressed the button while it reads "Stop". Pressing Enter in a field also fires a
+   * click on the button, but must start a new search instead.
+   */
   press(event) {
     const isPressed = event.detail > 0 || document.activeElement === this.submit;
     if (!isPressed || !this.running || this.submit.textContent !== "Stop") return;
@@ -154,7 +157,7 @@ class Page {
     this.running = null;
   }
 
-  /** Begins anew with what the address says. */
+  /** Starts a new search with the parameters in the URL. */
   search() {
     this.stop();
     this.searches += 1;
@@ -174,7 +177,7 @@ class Page {
     return undefined;
   }
 
-  /** Shows the next rows, at the end that `more` belongs to. */
+  /** Loads the next page of rows, above or below the list depending on which container `more` is. */
   async page(query, more) {
     const isAbove = more === this.before;
     const mine = this.searches;
@@ -189,19 +192,19 @@ class Page {
       if (line.looked_at !== undefined) this.progress(line.looked_at, isAtEnd);
     });
     if (this.view.signal.aborted || mine !== this.searches) return;
-    if (next === null) return void update(this.status); // it was refused, and what it says is of the one before
+    if (next === null) return void update(this.status); // the search was rejected, so clear the previous search's status
     const go = () => this.page({ next, count: PAGE }, more);
-    const say = isWhole ? `${PAGE} ${isAbove ? "earlier ones" : "more"}` : "Go on searching";
+    const say = isWhole ? `Load ${PAGE} ${isAbove ? "earlier records" : "more"}` : "Continue searching";
     if (!isAtEnd) update(more, h("button", { type: "button", onclick: go }, say));
     const { from, at, ...others } = this.wish;
     if ((from === "offset" || from === "time") && !isAbove && !this.before.hasChildNodes()) {
       const begin = { topic: this.topic, ...others, from: from === "time" ? `@${at}` : at, order: "newest", count: PAGE };
-      update(this.before, h("button", { type: "button", onclick: () => this.page(begin, this.before) }, `${PAGE} earlier ones`));
+      update(this.before, h("button", { type: "button", onclick: () => this.page(begin, this.before) }, `Load ${PAGE} earlier records`));
     }
     this.showCommand();
   }
 
-  /** Reads an answer line by line. Returns whether it has come to its end. */
+  /** Passes each line of a streamed response to `take`. Returns whether the response was read to its end. */
   async read(query, take) {
     this.stop();
     const mine = (this.running = new AbortController());
@@ -239,7 +242,7 @@ class Page {
     else update(this.status, rows || !isAtEnd ? h("strong", {}, what) : "There are no records here.");
   }
 
-  /** Shows records as they come. */
+  /** Shows new records as they arrive. */
   async follow(query) {
     update(this.status, h("strong", { class: "live" }, "Live"), " Waiting for new records");
     update(this.shell, command("raftlog consume --from end --follow --json", [this.topic], this.filters()));
@@ -252,7 +255,7 @@ class Page {
       while (this.rows.childElementCount > LIVE_MAX) this.rows.lastChild.remove();
       update(this.status, h("strong", { class: "live" }, "Live"), ` ${count(line.looked_at)} new records`, seen < line.looked_at && `, ${count(seen)} shown`);
     });
-    const say = h("button", { type: "button", class: "small", onclick: () => this.search() }, "Go on");
+    const say = h("button", { type: "button", class: "small", onclick: () => this.search() }, "Resume");
     if (!this.view.signal.aborted && mine === this.searches) update(this.status, "Stopped. ", say);
   }
 
@@ -281,24 +284,24 @@ class Page {
     ].filter(Boolean);
   }
 
-  /** The command that prints the records that are shown. */
+  /** Shows the shell command that prints the listed records. */
   showCommand() {
     if (!this.ranges.size) return update(this.shell);
     const places = [...this.ranges].sort(([one], [other]) => one - other).map(([partition, range]) => ["-p", placeOf(partition, ...range)]);
     return update(this.shell, command("raftlog consume --json", [this.topic], [...places, ...this.filters()]));
   }
 
-  /** The command that prints one record. */
+  /** Renders the shell command that prints one record. */
   commandFor(row) {
     return command("raftlog consume --json", [this.topic], [["-p", placeOf(row.partition, row.offset, row.offset)]]);
   }
 
-  /** Shows the record that was just sent, if this list begins with the newest. */
+  /** Reloads the list after a record was sent, if the list shows the newest records first. */
   sent() {
     if (this.wish.from === "newest") this.search();
   }
 
-  /** Searches only the records with this key. */
+  /** Starts a new search for the records with this key. */
   async onlyKey(key) {
     this.view.go(`/records?${new URLSearchParams({ topic: this.topic, key })}`);
   }
@@ -320,13 +323,13 @@ class Page {
 
 const placeOf = (partition, first, last) => `${partition}:${first}${last > first ? `-${last}` : ""}`;
 
-/** Milliseconds as a datetime-local field has them. */
+/** Formats a timestamp in milliseconds for a datetime-local input. */
 function localTime(ms) {
   const time = new Date(Number(ms));
   return Number.isNaN(time.getTime()) ? "" : new Date(time - time.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
 }
 
-/** The arrow keys go from record to record. */
+/** Moves the focus between records with the arrow keys. */
 function move(event) {
   const step = { ArrowDown: "nextElementSibling", ArrowUp: "previousElementSibling" }[event.key];
   if (!step || !event.target.matches(".record")) return;

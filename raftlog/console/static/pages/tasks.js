@@ -1,4 +1,4 @@
-// The tasks of one queue: those that have not ended, and any one by its id.
+// The Tasks page of a queue: lists the unfinished tasks, and looks up any task by its id.
 
 import { act } from "../action.js";
 import { button, command, state } from "../controls.js";
@@ -13,7 +13,7 @@ const UNFINISHED = ["waiting", "running", "delayed"];
 
 export function open(view) {
   const { topic, group = "workers" } = view.query;
-  view.title(`Tasks of ${topic}`);
+  view.title(`Tasks in ${topic}`);
   const change = (action, title, does, task) => () =>
     act(view, { action, title: `${title} task ${task}?`, does, wish: () => ({ topic, group, task }), done: refresh });
   const remove = (id) => change("remove-task", "Remove", "Remove the task", id);
@@ -23,7 +23,7 @@ export function open(view) {
     actions: (task) => [
       (UNFINISHED.includes(task.state) || task.letter) && ["Remove…", remove(id)],
       task.letter && ["Revive…", change("retry-task", "Revive", "Revive the task", id)],
-      !UNFINISHED.includes(task.state) && task.state !== "failed" && ["Put it again…", change("retry-task", "Repeat", "Put it again", id)],
+      !UNFINISHED.includes(task.state) && task.state !== "failed" && ["Run again…", change("retry-task", "Repeat", "Run again", id)],
     ].filter(Boolean),
   });
   const columns = [
@@ -39,7 +39,7 @@ export function open(view) {
     refresh();
   }, { "aria-pressed": `${name === (view.query.state ?? "")}` });
   const finder = () => h("input", {
-    type: "search", own: true, placeholder: "Any task by its id  /", "aria-label": "Any task by its id", "aria-keyshortcuts": "/",
+    type: "search", own: true, placeholder: "Find a task by id  /", "aria-label": "Find a task by id", "aria-keyshortcuts": "/",
     onkeydown: (event) => event.key === "Enter" && event.target.value.trim() && show(event.target.value.trim()),
   });
   const refresh = view.live(async () => {
@@ -47,8 +47,8 @@ export function open(view) {
     const [queue, found] = await Promise.all([view.get("queue", { topic, group, rows: 1 }), view.get("tasks", { topic, group, state: chosen, after })]);
     view.show(
       queueHead(queue.summary, "/tasks", isWhole(view, found) && !chosen ? { tasks: found.rows.length } : {}),
-      h("div", { class: "tools" }, h("span", { class: "choice", role: "group", "aria-label": "Which tasks" }, ["", ...UNFINISHED].map(only)), finder()),
-      table({ columns, rows: found.rows, key: (task) => task.id, label: "Tasks", empty: after ? "There are no more tasks." : chosen ? `No task is ${chosen}.` : "All tasks have ended." }),
+      h("div", { class: "tools" }, h("span", { class: "choice", role: "group", "aria-label": "Filter by state" }, ["", ...UNFINISHED].map(only)), finder()),
+      table({ columns, rows: found.rows, key: (task) => task.id, label: "Tasks", empty: after ? "There are no more tasks." : chosen ? `No task is ${chosen}.` : "All tasks have finished." }),
       pager(view, found, refresh),
     );
   }, LIST_MS);
@@ -63,7 +63,7 @@ function doing(task) {
 
 const facts = (task) => [
   ["State", state(task.state)],
-  ["Put at", task.timestamp_ms === null ? "unknown: its record was removed" : timeOf(task.timestamp_ms)],
+  ["Enqueued at", task.timestamp_ms === null ? "unknown, because the task's record was deleted" : timeOf(task.timestamp_ms)],
   ["Due at", task.due_ms && timeOf(task.due_ms)],
   ["Failed attempts", task.failed],
   ["Progress", progress(task)],

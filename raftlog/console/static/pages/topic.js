@@ -1,4 +1,4 @@
-// One topic: its partitions, who reads it, and its settings.
+// The page for a single topic: its partitions, the groups that read it, and its settings.
 
 import { chart } from "../chart.js";
 import { button, state } from "../controls.js";
@@ -19,7 +19,7 @@ export function open(view) {
     const topic = await view.get(`topics/${encodeURIComponent(name)}`, list.query);
     const seen = topic.summary;
     view.show(
-      h("nav", { class: "trail", "aria-label": "Where this is" }, h("a", { href: "/topics" }, "Topics")),
+      h("nav", { class: "trail", "aria-label": "Breadcrumb" }, h("a", { href: "/topics" }, "Topics")),
       h(
         "header",
         {},
@@ -31,12 +31,12 @@ export function open(view) {
       ),
       h(
         "section",
-        { class: "facts", "aria-label": "In numbers" },
+        { class: "facts", "aria-label": "Key figures" },
         fact(amount(seen.records), "records"),
         fact(seen.rate === null ? "–" : `${rate(seen.rate)}/s`, "written"),
-        fact(bytes(seen.size_bytes), "in each replica"),
+        fact(bytes(seen.size_bytes), "stored per replica"),
         fact(`${count(seen.partitions)} × ${seen.replicas}`, "partitions × replicas"),
-        fact(retention(seen), "kept"),
+        fact(retention(seen), "retention"),
       ),
       h(
         "section",
@@ -72,7 +72,7 @@ function groups(topic, found) {
   ));
 }
 
-/** Those that are in sync side by side, and a line for each other one. */
+/** Renders a partition's replicas: the in-sync ones on one line, and each of the others on its own line. */
 const replicas = ({ states }) =>
   h(
     "div",
@@ -85,7 +85,7 @@ const replicas = ({ states }) =>
 const partitions = (topic) => [
   {
     name: "index", label: "Partition", sorts: true,
-    cell: (each) => h("a", { href: `/records?topic=${topic}&partitions=${each.index}`, title: "Its records" }, each.index),
+    cell: (each) => h("a", { href: `/records?topic=${topic}&partitions=${each.index}`, title: "Show this partition's records" }, each.index),
   },
   {
     name: "leader", label: "Leader", sorts: true,

@@ -1,4 +1,4 @@
-// Topics: what is in them, how fast they grow, and who reads them how far behind.
+// The Topics page: each topic's size, write rate and retention, and the lag of the groups that read it.
 
 import { button, link } from "../controls.js";
 import { h } from "../dom.js";
@@ -17,7 +17,7 @@ export function open(view) {
         key: (topic) => topic.name,
         label: "Topics",
         what: "topic",
-        empty: list.query.search ? "No topic has such a name." : "There are no topics yet.",
+        empty: list.query.search ? "No topic matches the search." : "There are no topics yet.",
       }),
     );
   });
@@ -25,18 +25,18 @@ export function open(view) {
 
 export const groupLink = (name) => link("/group", { name });
 
-/** The page of a group that reads a topic, or of its queue. */
+/** Returns the URL of the page for a reader of a topic, which is either a consumer group or a queue. */
 export const readerLink = (topic, { group, is_queue }) => (is_queue ? link("/queue", { topic, group }) : groupLink(group));
 
-/** Leads to the dead letters of a queue that has some. */
+/** Renders a badge that links to a queue's dead letters, if it has any. */
 export const deadBadge = (topic, { group, dead }) =>
   dead > 0 && h("a", { class: "badge bad", href: link("/dead-letters", { topic, group }) }, counted(dead, "dead letter"));
 
-/** How long records stay, in words. */
+/** Describes a topic's retention in words. */
 export function retention(topic) {
   const kept = topic.kept.join(" or ");
   if (topic.cleanup === "compact") return kept ? `compacted, ${kept}` : "compacted";
-  return kept || "for\u00a0ever";
+  return kept || "unlimited";
 }
 
 const COLUMNS = [
@@ -52,11 +52,11 @@ const COLUMNS = [
   { name: "records", label: "Records", right: true, wide: true, sorts: true, cell: (topic) => amount(topic.records) },
   { name: "size_bytes", label: "Size", right: true, wide: true, sorts: true, cell: (topic) => bytes(topic.size_bytes) },
   { name: "rate", label: "Records/s", right: true, sorts: true, cell: (topic) => (topic.rate === null ? "–" : rate(topic.rate)) },
-  { name: "retention", label: "Kept", wide: true, cell: retention },
-  { name: "lag", label: "Read by, and records behind", sorts: true, right: false, cell: readers },
+  { name: "retention", label: "Retention", wide: true, cell: retention },
+  { name: "lag", label: "Groups and their lag", sorts: true, right: false, cell: readers },
 ];
 
-/** ", not committed" for a group whose lag counts from the first record. */
+/** Returns a suffix such as ", not committed" for a group whose lag is counted from the first record. */
 export const doubted = ({ doubt }) => (doubt ? `, ${doubt}` : "");
 
 function readers(topic) {
