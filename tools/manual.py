@@ -92,7 +92,9 @@ def example(name: str) -> str:
     blocks = (each for page in hand_written() for each in parts(read(page)) if isinstance(each, Block))
     found = [each.text for each in blocks if f"example: {name}" in each.marks]
     if len(found) != 1:
-        raise LookupError(f"{len(found)} blocks of the manual are the example {name!r}")
+        raise LookupError(
+            f"expected exactly one code block in the manual marked as example {name!r}, found {len(found)}"
+        )
     return found[0]
 
 

@@ -104,7 +104,7 @@ def _exported() -> Iterator[Entry]:
             if found is None and (name.startswith("__") or source.parse(f"{module}.{name}")):
                 continue  # the name is __version__ or a submodule
             if found is None:
-                raise LookupError(f"the definition of {module}.{name} was not found")
+                raise LookupError(f"cannot find the definition of {module}.{name}")
             if not found.module.endswith(".errors"):
                 prefix = "" if module.endswith("pytest_plugin") else f"{module}."
                 entries.append(Entry(page, prefix + name, found._replace(name=name)))

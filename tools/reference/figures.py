@@ -52,7 +52,7 @@ def written(text: str) -> str:
         if any(start <= found.start() < end for start, end in code):
             return found[0]
         if found["figure"] is None:
-            raise WrongFigure(f"no figure stands directly before {found['comment']}")
+            raise WrongFigure(f"no figure found directly before {found['comment']}: put a number there")
         said = figure(found["name"], found["unit"] or "")
         return (found["figure"] if said.split() == found["figure"].split() else said) + found["comment"]
 
@@ -73,7 +73,9 @@ def figure(name: str, like: str | None = None) -> str:
         like = like.removesuffix("s")
     family = next((each for each in _FAMILIES.get(unit, ()) if like is None or like in each), None)
     if family is None:
-        raise WrongFigure(f"{name} is in {unit or 'no unit'}, and the page has {like or 'none'}")
+        raise WrongFigure(
+            f"{name} {f'is in {unit}' if unit else 'has no unit'}, but the page uses {like or 'none'}"
+        )
     choices = [*([] if like is None else [like]), *family]
     chosen = next((each for each in choices if number % family[each] == 0), choices[-1])
     count = number / family[chosen]
@@ -91,7 +93,10 @@ def _value(name: str) -> float:
                     value = _part(value, word)
                 found += [(module, value)] if type(value) in (int, float) else []
     if len({value for _, value in found}) != 1:
-        raise WrongFigure(f"{name} names " + (f"several numbers: {found}" if found else "no number"))
+        raise WrongFigure(
+            f"{name} must refer to exactly one number, but it matches "
+            + (f"several numbers: {found}" if found else "no number")
+        )
     number: float = found[0][1]
     return number
 

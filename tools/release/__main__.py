@@ -12,19 +12,27 @@ from tools.release.description import repository_of
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tools.release", description="Steps of a release.")
+    parser = argparse.ArgumentParser(prog="python -m tools.release", description="Run one step of a release.")
     parser.set_defaults(url="")
     steps = parser.add_subparsers(dest="step", required=True)
-    for name, text in (("check", "whether a release can begin"), ("packages", "wheel and sdist, in dist")):
-        steps.add_parser(name, help=text).add_argument("--url", default="", help="of the public repository")
-    rows = steps.add_parser("installs", help="try the packages in new environments")
+    for name, text in (
+        ("check", "check that a release can begin"),
+        ("packages", "build the wheel and the sdist in dist"),
+    ):
+        steps.add_parser(name, help=text).add_argument(
+            "--url", default="", help="URL of the public repository"
+        )
+    rows = steps.add_parser("installs", help="test the packages in fresh environments")
     rows.add_argument(
-        "rows", nargs="*", metavar="ROW", help="such as 3.11-oldest-wheel or '3.14-*'; default: all"
+        "rows",
+        nargs="*",
+        metavar="ROW",
+        help="rows of the test matrix, such as 3.11-oldest-wheel or '3.14-*' (default: all)",
     )
-    steps.add_parser("needs", help="whether this machine and this clone have what the steps need")
-    steps.add_parser("platforms", help="look for the wheels that arm64 and macOS need")
-    steps.add_parser("figures", help="commit what the benchmarks have written")
-    steps.add_parser("tag", help="tag the last commit, with a signature if git has a key")
+    steps.add_parser("needs", help="check that this machine and this clone have everything the steps need")
+    steps.add_parser("platforms", help="check that all dependencies have wheels for arm64 and macOS")
+    steps.add_parser("figures", help="commit the benchmark results")
+    steps.add_parser("tag", help="tag the last commit, and sign the tag if git has a signing key")
     given = parser.parse_args()
     # Handle SIGTERM like Ctrl-C, so that cleanup runs and no Ray processes are left behind.
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -50,7 +50,7 @@ def run(*command: str | Path, given: str | None = None, cwd: Path = ROOT) -> str
     """Run a command and return its standard output. Raise Refused if it fails."""
     done = subprocess.run(command, cwd=cwd, input=given, capture_output=True, text=True, check=False)
     if done.returncode:
-        raise Refused(f"`{shlex.join(map(str, command))}` has failed:\n{done.stdout}{done.stderr}")
+        raise Refused(f"`{shlex.join(map(str, command))}` failed:\n{done.stdout}{done.stderr}")
     return done.stdout.strip()
 
 

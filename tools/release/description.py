@@ -20,7 +20,7 @@ def repository_of(url: str) -> str:
     """
     page = url.removesuffix("/").removesuffix(".git")
     if not _URL.fullmatch(page):
-        raise Refused("the URL has to be that of the repository's page, as https://HOST/OWNER/NAME")
+        raise Refused("the URL must point to the repository's page, in the form https://HOST/OWNER/NAME")
     return page
 
 

@@ -57,16 +57,18 @@ def check_needs() -> None:
         try:
             run("git", "cat-file", "-e", f"{commit}^{{commit}}")
         except Refused:
-            raise Refused(f"this clone lacks {name} ({commit}): git fetch --unshallow --tags") from None
+            raise Refused(
+                f"this clone does not contain release {name} ({commit}): run `git fetch --unshallow --tags`"
+            ) from None
 
 
 def try_rows(patterns: Sequence[str]) -> None:
     """Run the matrix rows that match any pattern, or all rows if none is given. Continue after failures."""
     for pattern in patterns:
         if not fnmatch.filter(rows(), pattern):
-            raise Refused(f"no row matches {pattern!r}; these are {', '.join(rows())}")
+            raise Refused(f"no row matches {pattern!r}; the rows are {', '.join(rows())}")
     if not (wheel().exists() and sdist().exists()):
-        raise Refused("there are no packages: `make packages` builds them")
+        raise Refused("the wheel or the sdist is missing: build them with `make packages`")
     failed = []
     for row in rows():
         if not patterns or any(fnmatch.fnmatch(row, pattern) for pattern in patterns):
@@ -77,12 +79,14 @@ def try_rows(patterns: Sequence[str]) -> None:
                 print(f"{row}: FAILED: {error}", flush=True)
                 failed.append(row)
     if failed:
-        raise Refused(f"these have failed: {', '.join(failed)}")
+        raise Refused(f"these rows failed: {', '.join(failed)}")
 
 
 def _check_no_ray() -> None:
     if subprocess.run(["pgrep", "-x", "raylet"], capture_output=True, check=False).returncode == 0:
-        raise Refused("a Ray runs on this machine, and the README's program would write to it")
+        raise Refused(
+            "Ray is running on this machine, and the README's program would write to it: stop Ray first"
+        )
 
 
 def _try(python: str, age: str, source: str) -> str:
@@ -169,7 +173,7 @@ class _User:
             try:
                 printed = process.communicate(timeout=_PATIENCE_S)[0]
             except subprocess.TimeoutExpired:
-                printed = f"it has not ended in {_PATIENCE_S} s\n"
+                printed = f"timed out after {_PATIENCE_S} s\n"
         if process.returncode or not all(text in printed for text in texts):
             raise Refused(f"{command[-1]}:\n{printed}{(self.folder / 'errors.txt').read_text()}")
 
@@ -201,7 +205,10 @@ def _interpreter(python: str) -> str:
             return run(*UV[:-1], "python", "find", "--no-project", "--no-python-downloads", python)
         conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
         if conda is None:
-            raise Refused(f"put python{python} into the PATH, or micromamba, which fetches it")
+            raise Refused(
+                f"python{python} was not found: put it on the PATH, or install micromamba so it can be "
+                "downloaded"
+            )
         channel = ("--override-channels", "--channel=conda-forge")
         run(conda, "create", "--yes", "--quiet", "--prefix", kept.parents[1], *channel, f"python={python}")
     return str(kept)

@@ -36,7 +36,9 @@ def build(repository: str | None) -> None:
         run(*UV, "build", "--python", sys.executable, "--out-dir", built, source)
         made = [built / each.name for each in (wheel(), sdist())]
         if not all(each.exists() for each in made):
-            raise Refused(f"the last commit does not have the version {version()}: commit it")
+            raise Refused(
+                f"the version in the last commit is not {version()}: commit the version change first"
+            )
         run(sys.executable, "-m", "twine", "check", "--strict", *made)
         _check_files(*made)
         DIST.mkdir(exist_ok=True)
@@ -72,8 +74,10 @@ def _check_files(wheel: Path, sdist: Path) -> None:
     with tarfile.open(sdist) as archive:
         lacking = committed - {name.partition("/")[2] for name in archive.getnames()}
     if lacking:
-        raise Refused(f"the sdist lacks {', '.join(sorted(lacking))}: see MANIFEST.in")
+        raise Refused(f"the sdist is missing {', '.join(sorted(lacking))}: see MANIFEST.in")
     with zipfile.ZipFile(wheel) as packed:
         lacking = {name for name in committed if name.startswith("raftlog/")} - set(packed.namelist())
     if lacking:
-        raise Refused(f"the wheel lacks {', '.join(sorted(lacking))}: see package-data in pyproject.toml")
+        raise Refused(
+            f"the wheel is missing {', '.join(sorted(lacking))}: see package-data in pyproject.toml"
+        )

@@ -24,4 +24,6 @@ def resolve() -> None:
             found = run(*resolving, f"--python-platform={platform}", f"--python-version={python}")
             pins = [line for line in found.splitlines() if "==" in line]
             ray = next(each for each in pins if each.startswith("ray=="))
-            print(f"{platform}, Python {python}: wheels of all {len(pins)} packages, with {ray}", flush=True)
+            print(
+                f"{platform}, Python {python}: all {len(pins)} packages have wheels, with {ray}", flush=True
+            )

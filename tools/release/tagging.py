@@ -15,9 +15,11 @@ def begin() -> None:
     """Check for problems that would otherwise surface only after hours of tests, and record the commit."""
     tags = run("git", "tag", "--list", "v[0-9]*").split()
     if f"v{version()}" in tags or version() in RELEASES:
-        raise Refused(f"{version()} is released already: raise the version in pyproject.toml")
+        raise Refused(f"{version()} has already been released: increase the version in pyproject.toml")
     if unknown := [tag for tag in tags if tag[1:] not in RELEASES]:
-        raise Refused(f"add {', '.join(unknown)} to tools/release/earlier.py, so that tests upgrade from it")
+        raise Refused(
+            f"add {', '.join(unknown)} to tools/release/earlier.py, so that upgrades from it are tested"
+        )
     changes()
     _check_clean()
     run("git", "var", "GIT_COMMITTER_IDENT")
@@ -32,7 +34,9 @@ def commit_figures() -> None:
     _check_commit()
     _check_clean(but=figures.PATHS)
     if lacking := figures.lacking():
-        raise Refused(f"figures are missing in {', '.join(lacking)}: see what the benchmarks have skipped")
+        raise Refused(
+            f"benchmark results are missing in {', '.join(lacking)}: check what the benchmarks skipped"
+        )
     if run("git", "status", "--short"):
         run("git", "add", "--all", *figures.PATHS)
         run("git", "commit", "--message", f"Measure the figures of {version()}")
@@ -45,7 +49,7 @@ def tag() -> None:
     _check_clean()
     packages = wheel(), sdist()
     if not all(each.exists() and each.stat().st_mtime >= _note().stat().st_mtime for each in packages):
-        raise Refused("there are no packages of this commit: `make installs` builds and tries them")
+        raise Refused("no packages were built from this commit: run `make installs` to build and test them")
     name, signs = f"v{version()}", _has_key()
     run("git", "tag", "--sign" if signs else "--annotate", "--message", f"raftlog {version()}", name)
     try:
@@ -55,7 +59,7 @@ def tag() -> None:
         run("git", "tag", "--delete", name)
         raise
     print(f"The tag {name} is", "signed." if signs else "NOT signed, because git has no user.signingkey.")
-    print("Nothing is published. That would be:")
+    print("Nothing has been published. To publish, run:")
     print(f"    git push --atomic origin HEAD {name}")
     print("    twine upload", *(each.relative_to(ROOT) for each in packages))
 
@@ -63,7 +67,7 @@ def tag() -> None:
 def _check_clean(but: tuple[str, ...] = ()) -> None:
     spared = [f":(exclude){path}" for path in but]
     if changed := run("git", "status", "--short", "--untracked-files=all", "--", ".", *spared):
-        raise Refused(f"a release is made of a commit, so commit these first:\n{changed}")
+        raise Refused(f"the working tree must be clean for a release, so commit these first:\n{changed}")
 
 
 def _has_key() -> bool:
@@ -72,7 +76,7 @@ def _has_key() -> bool:
 
 def _check_signed(name: str) -> None:
     if not re.search(r"-----BEGIN .*SIGN(ATURE|ED MESSAGE)-----", run("git", "cat-file", "-p", name)):
-        raise Refused("git cannot sign with its user.signingkey")
+        raise Refused("git failed to sign with the configured user.signingkey")
 
 
 def _note() -> Path:

@@ -1,6 +1,6 @@
-// Lets the search take whole questions. The theme looks for each word as a prefix, so the "I" of "how do I"
-// finds "Iceberg". A word with a weight ("word^1") is stemmed instead, and common words then match nothing.
-// A single word, which may not be typed to its end, is also looked for as a prefix.
+// Makes the search work for whole questions. The theme searches for each word as a prefix, so the "I" in "how do I"
+// finds "Iceberg". A word with a boost ("word^1") is stemmed instead, and stop words then match nothing. A query of
+// a single word is also searched as a prefix, because the user may still be typing it.
 const post = Worker.prototype.postMessage;
 Worker.prototype.postMessage = function (message, ...rest) {
   if (typeof message?.data === "string") {
