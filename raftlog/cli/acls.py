@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftlog.cli.completion import complete_acl_name, complete_operation, complete_resource, complete_user
+from raftlog.cli.flags import flag_option
 from raftlog.cli.security import YesOption, confirm, doubt_name, doubt_user
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say, write_out
 from raftlog.errors import ConfigError
@@ -49,9 +50,7 @@ _Name = Annotated[
     str | None,
     typer.Argument(metavar="NAME", help="Name of the resource.", autocompletion=complete_acl_name),
 ]
-_Prefix = Annotated[
-    bool, typer.Option("--prefix", help="Apply to all resources whose names begin with NAME.")
-]
+_Prefix = Annotated[bool, flag_option("--prefix", help="Apply to all resources whose names begin with NAME.")]
 _From = Annotated[
     str, typer.Option("--from", metavar="ADDRESS", help="The address from which the user connects.")
 ]
@@ -162,7 +161,7 @@ def remove(
         str | None,
         typer.Option("--from", metavar="ADDRESS", help="The address from which the user connects."),
     ] = None,
-    every: Annotated[bool, typer.Option("--all", help="Remove every ACL.")] = False,
+    every: Annotated[bool, flag_option("--all", help="Remove every ACL.")] = False,
     cluster: ClusterOption = "default",
     yes: YesOption = False,
 ) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
+from raftlog.cli.flags import flag_option
 from raftlog.cli.session import (
     ClusterOption,
     JsonOption,
@@ -198,7 +199,7 @@ def restore(
         ),
     ] = None,
     yes: Annotated[
-        bool, typer.Option("--yes", help="Perform the restore, instead of only describing it.")
+        bool, flag_option("--yes", help="Perform the restore, instead of only describing it.")
     ] = False,
 ) -> None:
     """Restore a cluster from its archive after most of its disks are permanently lost. The data on the

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftlog.cli import session
+from raftlog.cli.flags import flag_option
 from raftlog.cli.health import LOOK_TIMEOUT_S
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.spans import span_option
@@ -46,7 +47,7 @@ def start(
         ),
     ] = None,
     ephemeral: Annotated[
-        bool, typer.Option("--ephemeral", help="Keep the data in a temporary directory.")
+        bool, flag_option("--ephemeral", help="Keep the data in a temporary directory.")
     ] = False,
     brokers_per_node: Annotated[
         int,
@@ -64,7 +65,7 @@ def start(
     ] = 30.0,
     new: Annotated[
         bool,
-        typer.Option(
+        flag_option(
             "--new", help="Start an empty cluster. Fails if the cluster is running or already has data."
         ),
     ] = False,
@@ -101,7 +102,7 @@ def start(
     ] = None,
     take_over: Annotated[
         bool,
-        typer.Option(
+        flag_option(
             "--take-over",
             help="Restore from the archive even though the cluster that used it was not shut down, or "
             "start from the disks even though the archive is unreachable.",
@@ -204,7 +205,7 @@ def directory_of(named: Path) -> str:
 def shutdown(
     ctx: typer.Context,
     cluster: ClusterOption = "default",
-    force: Annotated[bool, typer.Option("--force", help="Shut down even if clients are connected.")] = False,
+    force: Annotated[bool, flag_option("--force", help="Shut down even if clients are connected.")] = False,
 ) -> None:
     """Stop a cluster's brokers. Unless the cluster is ephemeral, its data is kept for the next `raftlog
     start`.
@@ -226,7 +227,7 @@ def drain(
     ctx: typer.Context,
     brokers: Annotated[list[int], typer.Argument(metavar="BROKER...", help="Ids of the brokers.")],
     cluster: ClusterOption = "default",
-    undo: Annotated[bool, typer.Option("--undo", help="Stop draining these brokers and keep them.")] = False,
+    undo: Annotated[bool, flag_option("--undo", help="Stop draining these brokers and keep them.")] = False,
 ) -> None:
     """Move all leaders, and then all replicas, off brokers that you want to remove. `raftlog status` shows
     what they still hold.
@@ -265,7 +266,7 @@ def _stuck(log: Log, draining: list[int]) -> list[Problem]:
 def rebalance(
     ctx: typer.Context,
     cluster: ClusterOption = "default",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would move.")] = False,
+    dry_run: Annotated[bool, flag_option("--dry-run", help="Only show what would move.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Show which replicas the controller will move, and make it start now."""

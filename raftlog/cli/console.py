@@ -6,6 +6,7 @@ from typing import Annotated, Final
 
 import typer
 
+from raftlog.cli.flags import flag_option
 from raftlog.cli.session import ClusterOption, connected, say, write_out
 from raftlog.errors import ConfigError
 
@@ -26,9 +27,9 @@ def console(
             help=f"Port on this machine; 0 picks a free one. [default: {PORT}]",
         ),
     ] = None,
-    no_open: Annotated[bool, typer.Option("--no-open", help="Do not open the browser.")] = False,
+    no_open: Annotated[bool, flag_option("--no-open", help="Do not open the browser.")] = False,
     write: Annotated[
-        bool, typer.Option("--write", help="Allow the console to change topics, records, tasks and users.")
+        bool, flag_option("--write", help="Allow the console to change topics, records, tasks and users.")
     ] = False,
 ) -> None:
     """Show topics, records, groups and brokers in the browser, until Ctrl-C."""

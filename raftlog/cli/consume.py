@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 import typer
 
 from raftlog.cli.completion import complete_group
+from raftlog.cli.flags import flag_option
 from raftlog.cli.format import FIELDS_HELP, Formatter, as_json, template
 from raftlog.cli.interrupts import at_stake
 from raftlog.cli.selection import PLACES_HELP, Places, Selection, make_filter, parse_places
@@ -85,7 +86,7 @@ def consume(
             "records.",
         ),
     ] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep waiting for new records.")] = False,
+    follow: Annotated[bool, flag_option("--follow", "-f", help="Keep waiting for new records.")] = False,
     count: Annotated[int | None, typer.Option("-n", "--count", min=0, help="Stop after N records.")] = None,
     partition: Annotated[
         list[Places] | None,
@@ -109,13 +110,13 @@ def consume(
         str | None,
         typer.Option("--format", "-F", metavar="TEMPLATE", help=f"How to print a record: {FIELDS_HELP}."),
     ] = None,
-    json: Annotated[bool, typer.Option("--json", "-J", help="Print one JSON object per line.")] = False,
+    json: Annotated[bool, flag_option("--json", "-J", help="Print one JSON object per line.")] = False,
     raw: Annotated[
-        bool, typer.Option("--raw", help="Print only the bytes of the values, without separators.")
+        bool, flag_option("--raw", help="Print only the bytes of the values, without separators.")
     ] = False,
     skip_unreadable: Annotated[
         bool,
-        typer.Option("--skip-unreadable", help="Skip unreadable batches, and report them on stderr."),
+        flag_option("--skip-unreadable", help="Skip unreadable batches, and report them on stderr."),
     ] = False,
 ) -> None:
     """Print a topic's records up to its current end. With --follow, keep printing new records as they

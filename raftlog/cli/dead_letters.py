@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from raftlog.cli.details import AfterOption, LimitOption, preview, print_details, say_more
+from raftlog.cli.flags import flag_option
 from raftlog.cli.format import json_of
 from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.queues import FromOption, TopicArgument, YesOption, say_refusals
@@ -26,7 +27,7 @@ LettersArgument = Annotated[
     list[str] | None,
     typer.Argument(metavar="[LETTER]...", help="Ids of dead letters, as listed (for example 0:12)."),
 ]
-AllOption = Annotated[bool, typer.Option("--all", help="Select all current dead letters.")]
+AllOption = Annotated[bool, flag_option("--all", help="Select all current dead letters.")]
 
 
 @app.command("list")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftlog.cli.completion import complete_group, complete_topic
+from raftlog.cli.flags import flag_option
 from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
@@ -140,7 +141,7 @@ def delete(
     ctx: typer.Context,
     group: GroupArgument,
     cluster: ClusterOption = "default",
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a group and its committed offsets. The group must have no members."""
     with connected(ctx, cluster) as log:
@@ -174,7 +175,7 @@ def reset(
     ] = None,
     create: Annotated[
         bool | None,
-        typer.Option(
+        flag_option(
             "--create/--no-create",
             help="Whether to create the group if it does not exist. By default, the command asks on a "
             "terminal, and otherwise creates the group with a warning.",

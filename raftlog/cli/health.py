@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from raftlog.cli.flags import flag_option
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, waiting_for
 from raftlog.errors import NotRunning
 
@@ -53,11 +54,11 @@ def health(
     ] = 100_000,
     probe: Annotated[
         bool,
-        typer.Option("--probe", help="Exit with 0 instead of 4 if the cluster works but needs attention."),
+        flag_option("--probe", help="Exit with 0 instead of 4 if the cluster works but needs attention."),
     ] = False,
     ready: Annotated[
         bool,
-        typer.Option(
+        flag_option(
             "--ready",
             help="For readiness probes: check only whether this machine's brokers are running and in "
             "sync, so that another machine can be stopped. Exit with 0 if they are or if no cluster "

@@ -44,7 +44,7 @@ from raftlog.cli import (
     verify,
     work,
 )
-from raftlog.cli.arguments import check_less, hide_types_of_flags
+from raftlog.cli.flags import flag_option
 from raftlog.cli.session import abandon_stdout, log_in, print_error, stdout
 from raftlog.errors import RaftlogError
 
@@ -76,8 +76,6 @@ class QuietGroup(TyperGroup):
         raise typer.Exit(1)
 
 
-check_less()
-hide_types_of_flags()
 app = typer.Typer(
     cls=QuietGroup,
     name="raftlog",
@@ -145,7 +143,7 @@ def _print_version(wanted: bool) -> None:
 def _root(
     _version: Annotated[
         bool,
-        typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version."),
+        flag_option("--version", callback=_print_version, is_eager=True, help="Print the version."),
     ] = False,
     servers: Annotated[
         str | None,

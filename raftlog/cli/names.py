@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Annotated
 
-import typer
-
+from raftlog.cli.flags import flag_option
 from raftlog.cli.session import write_out
 
-QuietOption = Annotated[bool, typer.Option("--quiet", "-q", help="Print only the names, one per line.")]
+QuietOption = Annotated[bool, flag_option("--quiet", "-q", help="Print only the names, one per line.")]
 
 
 def print_names(names: Iterable[str]) -> None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from raftlog.cli.csv_rows import SEPARATORS, Rows
+from raftlog.cli.flags import flag_option
 from raftlog.cli.format import unescape
 from raftlog.cli.interrupts import at_stake
 from raftlog.cli.json_records import json_records, partitions_needed
@@ -75,7 +76,7 @@ def produce(
     ] = None,
     json: Annotated[
         bool,
-        typer.Option(
+        flag_option(
             "--json",
             "-J",
             help="Each line is a record in the format of `consume --json`, kcat or rpk. Its key, headers "
@@ -84,11 +85,11 @@ def produce(
         ),
     ] = False,
     jsonl: Annotated[
-        bool, typer.Option("--jsonl", help="Each line is a record's value, and must be valid JSON.")
+        bool, flag_option("--jsonl", help="Each line is a record's value, and must be valid JSON.")
     ] = False,
     csv: Annotated[
         bool,
-        typer.Option(
+        flag_option(
             "--csv",
             help="The input is CSV with a header row. Each row becomes a JSON object whose values are "
             "strings.",
@@ -112,13 +113,13 @@ def produce(
     ] = None,
     by_key: Annotated[
         bool,
-        typer.Option("--by-key", help="With --json: ignore the records' partitions, and partition by key."),
+        flag_option("--by-key", help="With --json: ignore the records' partitions, and partition by key."),
     ] = False,
     compression: Annotated[
         Literal["none", "lz4", "zstd"], typer.Option("--compression", "-z", help="Compression codec.")
     ] = "lz4",
     quiet: Annotated[
-        bool, typer.Option("--quiet", "-q", help="Do not print the number of records written.")
+        bool, flag_option("--quiet", "-q", help="Do not print the number of records written.")
     ] = False,
 ) -> None:
     """Write each line of stdin as a record, and wait until a majority of replicas has acknowledged all of

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, cast
 import typer
 
 from raftlog.cli.completion import complete_topic
+from raftlog.cli.flags import flag_option
 from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
@@ -33,7 +34,7 @@ FromOption = Annotated[
         "--from", metavar="TOPIC", help="The dead-letter topic. Default: the queue's name followed by .dead."
     ),
 ]
-YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+YesOption = Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
 @app.command("list")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 import typer
 
 from raftlog.cli.completion import complete_user
+from raftlog.cli.flags import flag_option
 from raftlog.cli.security import doubt_user
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
@@ -38,7 +39,7 @@ _UserOption = Annotated[
 ]
 _EachUser = Annotated[
     bool,
-    typer.Option(
+    flag_option(
         "--each-user", help="The default quota, applied separately to each user without a quota of their own."
     ),
 ]
@@ -47,7 +48,7 @@ _ClientOption = Annotated[
 ]
 _EachClient = Annotated[
     bool,
-    typer.Option(
+    flag_option(
         "--each-client-id",
         help="The default quota, applied separately to each client id without a quota of its own.",
     ),

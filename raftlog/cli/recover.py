@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import at_stake
 from raftlog.cli.session import console
 from raftlog.cli.tables import Table
@@ -51,9 +52,9 @@ def recover(
         ),
     ],
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only report what survives and what is lost.")
+        bool, flag_option("--dry-run", help="Only report what survives and what is lost.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Perform the recovery.")] = False,
+    yes: Annotated[bool, flag_option("--yes", help="Perform the recovery.")] = False,
 ) -> None:
     """Recover a cluster after a majority of its brokers is permanently lost. Records that only those brokers
     had are lost, even if they were acknowledged.

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import at_stake
 from raftlog.cli.session import (
     IN_DOUBT,
@@ -29,7 +30,7 @@ from raftlog.units import say_setting
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig
 
-YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+YesOption = Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
 def security(

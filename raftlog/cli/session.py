@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
 
 import typer
 
+from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import at_stake, terminate
 from raftlog.errors import ConfigError, RaftlogError
 from raftlog.telemetry.visible import shown_address, visible
@@ -47,7 +48,7 @@ ClusterOption = Annotated[
     str,
     typer.Option("--cluster", "-c", envvar="RAFTLOG_CLUSTER", help="Name of the cluster.", metavar="NAME"),
 ]
-JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of tables.")]
+JsonOption = Annotated[bool, flag_option("--json", help="Print JSON instead of tables.")]
 
 
 @dataclass(frozen=True, slots=True)

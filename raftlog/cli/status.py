@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from raftlog.cli.advice import for_shell
+from raftlog.cli.flags import flag_option
 from raftlog.cli.health import ANSWERS, LOOK_TIMEOUT_S, health_json, verdict
 from raftlog.cli.session import (
     ClusterOption,
@@ -64,7 +65,7 @@ def status(
     ] = None,
     cluster: ClusterOption = "default",
     watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Keep refreshing, and show rates, until Ctrl-C.")
+        bool, flag_option("--watch", "-w", help="Keep refreshing, and show rates, until Ctrl-C.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:

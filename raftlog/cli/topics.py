@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 import typer
 
 from raftlog.cli.completion import complete_topic
+from raftlog.cli.flags import flag_option
 from raftlog.cli.health import ANSWERS, LOOK_TIMEOUT_S
 from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.session import (
@@ -53,7 +54,7 @@ def list_topics(
     quiet: QuietOption = False,
     as_json: JsonOption = False,
     wide: Annotated[
-        bool, typer.Option("--wide", "-w", help="Also show size, rate and lag (the default on a terminal).")
+        bool, flag_option("--wide", "-w", help="Also show size, rate and lag (the default on a terminal).")
     ] = False,
 ) -> None:
     """List the topics with their numbers of partitions, replicas and records.
@@ -188,7 +189,7 @@ def create(
         list[str] | None,
         typer.Option("--config", metavar="KEY=VALUE", help="A setting, such as retention_ms=7d. Repeatable."),
     ] = None,
-    exist_ok: Annotated[bool, typer.Option("--exist-ok", help="Do not fail if the topic exists.")] = False,
+    exist_ok: Annotated[bool, flag_option("--exist-ok", help="Do not fail if the topic exists.")] = False,
 ) -> None:
     """Create a topic, and wait until each partition has a leader."""
     factor, settings = _factor(replication_factor), parse_settings(config or [])
@@ -218,7 +219,7 @@ def alter(
     ] = None,
     allow_key_reorder: Annotated[
         bool,
-        typer.Option(
+        flag_option(
             "--allow-key-reorder",
             help="Accept that, after partitions are added, records with the same key may be in two "
             "partitions.",
@@ -305,7 +306,7 @@ def delete_records(
         list[int] | None,
         typer.Option("--partition", "-p", min=0, help="Partition to which the offset applies. Repeatable."),
     ] = None,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a topic's oldest records."""
     target = _before(before, topic, partitions)
@@ -346,7 +347,7 @@ def delete(
     ctx: typer.Context,
     topic: TopicArgument,
     cluster: ClusterOption = "default",
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a topic and every record in it."""
     with connected(ctx, cluster) as log:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftlog.cli.flags import flag_option
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError
@@ -31,7 +32,7 @@ def list_transactions(
         ),
     ] = None,
     every: Annotated[
-        bool, typer.Option("--all", "-a", help="Include transactional ids without an open transaction.")
+        bool, flag_option("--all", "-a", help="Include transactional ids without an open transaction.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -147,7 +148,7 @@ def abort(
     partition: Annotated[int | None, typer.Option("--partition", "-p", min=0)] = None,
     producer_id: Annotated[int | None, typer.Option("--producer-id", min=0)] = None,
     epoch: Annotated[int | None, typer.Option("--epoch", min=0, max=2**15 - 1)] = None,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Abort the open transaction of a transactional id, or a hanging transaction in one partition. To find
     hanging transactions, use `list --topic`.

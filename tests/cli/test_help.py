@@ -62,3 +62,18 @@ def test_what_takes_long_says_what_it_waits_for(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(verify, "_verify", check)
     assert CliRunner().invoke(app, ["verify", "data"]).exit_code == 1
     assert said == ["waiting for every byte of data to be read"]
+
+
+def test_flags_are_shown_without_a_value_type() -> None:
+    """Help that shows "--follow <bool>" makes users type "--follow true"."""
+    added_by_typer = {"install_completion", "show_completion"}
+    flags = [
+        (command.name, each.name, each.metavar)
+        for command in commands(typer.main.get_command(app))
+        for each in command.params
+        if getattr(each, "is_flag", False) and each.name not in added_by_typer
+    ]
+    assert len(flags) > 30
+    assert [each for each in flags if each[2] != ""] == []
+    shown = CliRunner().invoke(app, ["consume", "--help"]).stdout
+    assert "<bool>" not in next(line for line in shown.splitlines() if "--follow " in line and " -f " in line)

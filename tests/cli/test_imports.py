@@ -1,4 +1,4 @@
-"""What commands do not import that find their cluster without Ray. Libraries would take most of the time."""
+"""Commands that find their cluster without Ray must not import slow libraries that they do not need."""
 
 from __future__ import annotations
 
@@ -32,8 +32,11 @@ try:
 finally:
     print(*sys.modules, sep="\\n", file=sys.stderr)
 """
-SLOW = {"aiohttp", "cryptography", "pydantic", "ray", "raftlog.broker", "raftlog.config", "urllib.request"}
-"""For other commands. ``raftlog.config`` is slow because it imports pydantic."""
+SLOW = {"aiohttp", "cryptography", "ray", "raftlog.broker", "raftlog.config", "urllib.request"}
+"""Modules that only other commands need. ``raftlog.config`` is slow because it builds pydantic models.
+
+pydantic itself is not listed, because Typer imports it to validate the arguments of every command.
+"""
 
 
 @pytest.fixture(scope="module")
