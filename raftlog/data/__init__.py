@@ -2,9 +2,9 @@
 micro-batches.
 
 A Dataset reads fixed offset ranges, called *spans*. A task that Ray retries, or a Dataset that is executed
-twice, therefore reads the same records. ``spans.py`` resolves the offsets once, on the driver, and splits
-them into read tasks, even within one partition. ``reading.py`` implements a read task, and ``source.py``
-implements Ray Data's interface.
+twice, therefore reads the same records. ``planning.py`` resolves the offsets once, on the driver, and
+``spans.py`` splits them into read tasks, even within one partition. ``reading.py`` implements a read task,
+and ``source.py`` implements Ray Data's interface.
 
 A Dataset is written in a single transaction on the driver (``sink.py``). The tasks only encode record batches
 (``encoding.py``) and return them through Ray's object store. Ray uses the result of only one attempt of each

@@ -27,8 +27,9 @@ from raftlog.client.extension import (
 from raftlog.config import TopicConfig
 from raftlog.data.archived import bucket_at
 from raftlog.data.gaps import between_gaps
+from raftlog.data.planning import SAMPLE_BYTES, sample_places, sized
 from raftlog.data.reading import Fetched, Sample, measure
-from raftlog.data.spans import SAMPLE_BYTES, Span, Where, resolve, sample_places, sized
+from raftlog.data.spans import Span, Where, resolve
 from raftlog.errors import ConfigError, CorruptBatch, DataNotFound, RaftlogError
 from raftlog.names import validate_topic_name
 from raftlog.record.frame import Buffer
@@ -64,7 +65,7 @@ async def find_archived(
     Args:
         archive: The URL of the archive.
         cluster: The name of the cluster that wrote the archive.
-        topics, start, end, isolation: See :func:`~raftlog.data.spans.find_spans`.
+        topics, start, end, isolation: See :func:`~raftlog.data.planning.find_spans`.
 
     Raises:
         DataNotFound: The archive has no complete data for that cluster.

@@ -16,7 +16,7 @@ from functools import lru_cache
 from math import inf
 from random import Random
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Place
@@ -24,6 +24,7 @@ from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.topics import ArchivedPartition, ArchivedTopics
 from raftlog.archive.volumes import Aborted, ArchivedVolume, Part
 from raftlog.client.extension import Backoff, io_thread, retry
+from raftlog.data.spans import Span
 from raftlog.errors import (
     ArchiveRefused,
     ArchiveUnavailable,
@@ -33,9 +34,6 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.record.frame import Buffer
-
-if TYPE_CHECKING:
-    from raftlog.data.spans import Span
 
 T = TypeVar("T")
 

@@ -12,14 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
+from raftlog.data.spans import Span
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameKind, iter_frames
 from raftlog.record.gap import GAP_OFFSETS
-
-if TYPE_CHECKING:
-    from raftlog.data.spans import Span
 
 ReadFrames: TypeAlias = Callable[[int], Awaitable[Buffer]]
 """A function that reads some log frames, starting with the batch that contains the given offset or else the

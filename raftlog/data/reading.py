@@ -28,6 +28,7 @@ from raftlog.client.extension import (
     unreadable,
 )
 from raftlog.data.archived import read_archived, read_newest, read_without_brokers
+from raftlog.data.spans import Span
 from raftlog.errors import CorruptBatch, NotLeader, RequestTimeout, UnknownReplica, UnknownTopic, from_wire
 from raftlog.record.arrow import np, pa
 from raftlog.record.batch import BatchHeader
@@ -38,7 +39,6 @@ from raftlog.record.types import TopicPartition
 if TYPE_CHECKING:
     from raftlog import Log
     from raftlog.client.extension import RpcConnection
-    from raftlog.data.spans import Span
 
 FETCH_BYTES: Final = 4 * 1024 * 1024
 FETCH_BYTES_MIN: Final = 64 * 1024

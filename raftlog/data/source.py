@@ -15,9 +15,10 @@ from ray.data.datasource import Datasource, ReadTask
 
 from raftlog.client.extension import client_of, connect, io_thread
 from raftlog.data.archive_spans import find_archived, spare_brokers
+from raftlog.data.planning import estimate_sizes, find_spans
 from raftlog.data.read_note import ReadNote
 from raftlog.data.reading import read_span, schema_of
-from raftlog.data.spans import Offsets, Span, Where, estimate_sizes, find_spans, offsets_of_spans, split_spans
+from raftlog.data.spans import Offsets, Span, Where, offsets_of_spans, split_spans
 from raftlog.data.surveying import survey
 from raftlog.data.value_types import typing_of
 from raftlog.environment import Environment

@@ -26,6 +26,7 @@ import ray.data
 from raftlog.client.extension import ISOLATIONS, LOOKUP_TIMEOUT_S, client_of, connect
 from raftlog.data.archive_spans import spare_brokers
 from raftlog.data.followed import Followed, OpenBatch, followed_by, nearest_ahead
+from raftlog.data.planning import estimate_sizes, find_spans
 from raftlog.data.reading import wait_for_records
 from raftlog.data.sink import check_group_position
 from raftlog.data.source import (
@@ -36,7 +37,7 @@ from raftlog.data.source import (
     check_ray,
     dataset_of,
 )
-from raftlog.data.spans import Span, Where, estimate_sizes, find_spans, offsets_of_spans
+from raftlog.data.spans import Span, Where, offsets_of_spans
 from raftlog.data.unfit import write_dead_letters
 from raftlog.data.value_types import Typing, typing_of
 from raftlog.errors import ConfigError

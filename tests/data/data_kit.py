@@ -13,7 +13,8 @@ from waiting import PATIENCE_S
 
 import raftlog
 from raftlog.client.admin.groups import GroupAdmin
-from raftlog.data.spans import Span, estimate_sizes, find_spans
+from raftlog.data.planning import estimate_sizes, find_spans
+from raftlog.data.spans import Span
 
 
 def fill(log: raftlog.Log, topic: str, values: Iterable[int], partitions: int = 1) -> None:

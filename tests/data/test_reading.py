@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 import raftlog
-from raftlog.data import reading, spans
+from raftlog.data import planning, reading
 from raftlog.data.reading import read_span
 from raftlog.errors import OffsetOutOfRange, UnknownTopic
 from raftlog.record.batch import BatchHeader
@@ -100,7 +100,7 @@ def test_tables_end_where_they_did_however_they_are_fetched(
 def test_tables_of_a_compacted_topic_end_at_the_same_offsets_though_records_are_removed(
     log: raftlog.Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(spans, "TABLE_BYTES", 2000)
+    monkeypatch.setattr(planning, "TABLE_BYTES", 2000)
     log.create_topic("compacted", config={"cleanup_policy": "compact"})
     fill(log, "compacted", range(200))
     span = spans_of(log, "compacted")[0]

@@ -21,10 +21,11 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from raftlog.client.extension import LOOKUP_TIMEOUT_S, client_of, connect
 from raftlog.data.followed import Extent, Followed, digest_of, followed_by, open_batches, tables_of_read
+from raftlog.data.planning import find_spans
 from raftlog.data.read_note import ReadNote, note_of
 from raftlog.data.sink import check_commit
 from raftlog.data.source import TopicDatasource, sources_of
-from raftlog.data.spans import Offsets, find_spans, offsets_of_spans
+from raftlog.data.spans import Offsets, offsets_of_spans
 from raftlog.data.tables.positions import Place, Positions, Step
 from raftlog.data.unfit import write_earlier_dead_letters
 from raftlog.errors import OffsetOutOfRange, RaftlogError, StaleOffsets

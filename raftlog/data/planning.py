@@ -1,0 +1,188 @@
+"""Finds, on the driver, the offset ranges (spans) that a Dataset reads from a cluster, and estimates their
+sizes.
+
+Offsets give the number of records but not their size, which is estimated from a sample of each partition. The
+estimate determines only how the work is split, never what is read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from math import ceil
+from statistics import fmean
+from typing import TYPE_CHECKING, Any, Final
+
+from raftlog.client.extension import (
+    ISOLATIONS,
+    LOOKUP_TIMEOUT_S,
+    OFFSET_EARLIEST,
+    OffsetFinder,
+    PartitionView,
+    client_of,
+    partition_of,
+)
+from raftlog.config import is_compacted
+from raftlog.data.gaps import between_gaps
+from raftlog.data.groups import committed_offsets
+from raftlog.data.reading import TABLE_BYTES, Sample, fetch, measure
+from raftlog.data.spans import Span, Where, resolve
+from raftlog.errors import ConfigError, OffsetOutOfRange
+from raftlog.names import validate_topic_name
+from raftlog.record.frame import Buffer
+from raftlog.record.gap import offsets_between
+from raftlog.record.types import TopicPartition
+
+if TYPE_CHECKING:
+    from raftlog import Log
+    from raftlog.client.extension import ClusterClient
+
+SAMPLE_BYTES: Final = 256 * 1024
+COMPACTED_SAMPLES: Final = 4
+"""The number of positions at which a compacted partition is sampled."""
+DENSE_TABLE_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Caps the approximate size of one Arrow table in the dense part of a compacted partition.
+
+Tables there cover a fixed number of offsets, which a mostly sparse partition would otherwise make too large.
+"""
+
+
+# -- finding -------------------------------------------------------------------------------------------------
+
+
+def find_spans(
+    log: Log,
+    topics: Sequence[str],
+    start: Where,
+    end: Where,
+    group: str | None,
+    isolation: str,
+    positions: Mapping[Any, int] | None = None,
+) -> list[Span]:
+    """Resolve one span for each partition of the topics, or several if the partition has gaps. Spans may be
+    empty.
+
+    Args:
+        topics: The names of the topics.
+        start: Where to start. With a group, this applies only to partitions without a committed offset.
+        end: Where to stop: the first offset that is not read.
+        group: Start at this group's committed offsets. The call waits while an open transaction may change
+            them.
+        isolation: With "read_committed", a partition ends where its first open transaction begins.
+        positions: The group's committed offsets, if the caller already has them.
+
+    Raises:
+        The same errors as :func:`~raftlog.data.spans.resolve`.
+    """
+    runtime = client_of(log)
+    cluster = runtime.cluster
+    views = runtime.io.call(_partitions_of(cluster, topics))
+    names = [TopicPartition(view.topic, view.index) for view in views]
+    if positions is None:
+        positions = {} if group is None else committed_offsets(log, group, names)
+    finder = OffsetFinder(cluster, ISOLATIONS[isolation])
+    try:
+        return runtime.io.call(_resolve_between_gaps(finder, views, start, end, positions))
+    except OffsetOutOfRange as error:
+        firsts = zip(names, runtime.io.call(finder.find_each(views, OFFSET_EARLIEST)), strict=True)
+        overtaken = {name: first for name, first in firsts if positions.get(name, first) < first}
+        if not overtaken:
+            raise
+        raise OffsetOutOfRange(
+            f"{error.message}: records were removed before group {group!r} processed them",
+            **error.details,
+            hint=f"to skip them without reading any record twice, call {_resets(group, overtaken)}",
+        ) from error
+
+
+def _resets(group: str | None, offsets: Mapping[TopicPartition, int]) -> str:
+    """Return the Python calls, for an error hint, that reset the group to these offsets and change no
+    others.
+    """
+    by_topic: dict[str, dict[tuple[str, int], int]] = {}
+    for (topic, partition), offset in offsets.items():
+        by_topic.setdefault(topic, {})[topic, partition] = offset
+    return "; ".join(f"log.reset_offsets({group!r}, {topic!r}, {to})" for topic, to in by_topic.items())
+
+
+async def _resolve_between_gaps(
+    finder: OffsetFinder,
+    views: Sequence[PartitionView],
+    start: Where,
+    end: Where,
+    committed: Mapping[Any, int],
+) -> list[Span]:
+    async def split(span: Span, view: PartitionView) -> list[Span]:
+        async def read(offset: int) -> Buffer:
+            return (await finder.read_at(view, offset))[0]
+
+        return await between_gaps(span, read)
+
+    spans = await resolve(finder, views, start, end, committed)
+    parts = await asyncio.gather(*map(split, spans, views))
+    return [part for each in parts for part in each]
+
+
+async def _partitions_of(cluster: ClusterClient, topics: Sequence[str]) -> list[PartitionView]:
+    if not topics:
+        raise ConfigError("topics must contain at least one topic")
+    names = dict.fromkeys(validate_topic_name(name) for name in topics)
+    # Refresh the metadata, because partitions may have been added.
+    await cluster.metadata(list(names), timeout=LOOKUP_TIMEOUT_S)
+    found = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in names]
+    return [view for topic in found for view in topic.partitions]
+
+
+# -- sizes ---------------------------------------------------------------------------------------------------
+
+
+async def estimate_sizes(cluster: ClusterClient, spans: Sequence[Span], isolation: str) -> list[Span]:
+    """Sample the spans, and return them with their size estimates filled in."""
+    return await asyncio.gather(*(_estimate_size(cluster, each, isolation) for each in spans))
+
+
+async def _estimate_size(cluster: ClusterClient, span: Span, isolation: str) -> Span:
+    if span.start >= span.end:
+        return span
+    topic = await cluster.topic(span.topic, timeout=LOOKUP_TIMEOUT_S)
+    view, compacted = partition_of(topic, span.partition), is_compacted(topic.config)
+    places, level = sample_places(span, compacted), ISOLATIONS[isolation]
+    fetched = await asyncio.gather(
+        *(fetch(cluster, view, place, -1, level, SAMPLE_BYTES) for place in places)
+    )
+    return sized(span, [measure(span.topic, span.partition, each) for each in fetched], compacted)
+
+
+def sample_places(span: Span, compacted: bool) -> list[int]:
+    """Return the offsets at which to sample a span for its size estimate."""
+    if compacted:  # Sample at several offsets, because compaction leaves fewer records in the older part.
+        count = COMPACTED_SAMPLES
+        return sorted({span.start + (span.end - span.start) * each // count for each in range(count)})
+    if not span.volumes:
+        return [span.start]
+    # Sample at the end, because brokers have the newest records in memory but would have to fetch the oldest
+    # ones from the archive.
+    return [max(span.start, span.end - max(int(SAMPLE_BYTES / _archived_bytes(span)), 1))]
+
+
+def sized(span: Span, samples: Sequence[Sample], compacted: bool) -> Span:
+    """Return the span with size estimates computed from the samples."""
+    log_bytes = fmean(each.log_bytes / each.offsets for each in samples)
+    memory_bytes = fmean(each.memory_bytes / each.offsets for each in samples)
+    if compacted:
+        records = max(sum(each.records for each in samples), 1)
+        record_bytes = sum(each.memory_bytes for each in samples) / records
+        wanted = min(TABLE_BYTES / max(memory_bytes, 1e-9), DENSE_TABLE_BYTES_MAX / max(record_bytes, 1))
+        return replace(span, log_bytes=log_bytes, memory_bytes=memory_bytes, table_offsets=ceil(wanted))
+    if span.volumes:
+        archived = (span.archived_end - span.start) / (span.end - span.start)
+        mean = archived * _archived_bytes(span) + (1 - archived) * log_bytes
+        memory_bytes *= mean / log_bytes
+    return replace(span, log_bytes=log_bytes, memory_bytes=memory_bytes)
+
+
+def _archived_bytes(span: Span) -> float:
+    """Return the average number of bytes per offset in the span's archived volume files."""
+    offsets = offsets_between(span.volumes[0].base_offset, span.volumes[-1].end_offset)
+    return sum(each.length for each in span.volumes) / max(offsets, 1)
