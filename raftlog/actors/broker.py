@@ -20,9 +20,16 @@ from typing import Any, Final
 import msgspec
 import ray
 
-from raftlog.actors.data_dirs import Known, record_data_dir, recorded_data_dirs, resolve_data_dir
+from raftlog.actors.data_dirs import (
+    Known,
+    check_location,
+    record_data_dir,
+    recorded_data_dirs,
+    resolve_data_dir,
+)
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
+from raftlog.actors.node_drain import wait_until_node_stops
 from raftlog.actors.options import NAMESPACE, Actor, broker_name
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut, Tail
@@ -38,7 +45,7 @@ from raftlog.broker.metrics.broker_metrics import BrokerSampler
 from raftlog.broker.replication.peers import Address
 from raftlog.broker.start import start_broker
 from raftlog.config import BrokerConfig
-from raftlog.errors import DamagedData, ForeignDataDir, NotRunning
+from raftlog.errors import DamagedData, ForeignDataDir, NotRunning, RaftlogError
 from raftlog.kafka import check_installed
 from raftlog.net.network import ignore_exception, real_runtime
 from raftlog.net.tunnel_serve import Tunnels
@@ -99,6 +106,8 @@ class NodeProbe(msgspec.Struct, frozen=True):
     """Folders of brokers whose identity cannot be read."""
     known: tuple[Known, ...] = ()
     """Recorded data directories of clusters with this name."""
+    unsafe: str = ""
+    """Why no new data may be put into the data directory on this node, or empty if the directory is safe."""
 
 
 def broker_folder(data_dir: str, broker_id: int) -> Path:
@@ -133,7 +142,8 @@ def probe_here(data_dir: str, cluster: str) -> NodeProbe:
     folders = sorted(resolve_data_dir(data_dir).glob("broker-*"))
     node_id = ray.get_runtime_context().get_node_id()
     identities, damaged = asyncio.run(_identities(folders))
-    return NodeProbe(node_id, software_version(), identities, damaged, recorded_data_dirs(cluster, data_dir))
+    known = recorded_data_dirs(cluster, data_dir)
+    return NodeProbe(node_id, software_version(), identities, damaged, known, check_location(data_dir))
 
 
 probe_node: Final = ray.remote(probe_here)
@@ -155,12 +165,20 @@ def set_aside(data_dir: str, cluster_id: str) -> list[str]:
     return renamed
 
 
-def _name_folder(folder: Path, broker_id: int) -> None:
-    target = folder.with_name(f"broker-{broker_id}")
-    if target.exists():  # an earlier task that had timed out has created it meanwhile
-        shutil.rmtree(folder)
-    else:
-        folder.rename(target)
+async def _name_folder(folder: Path, identity: Identity) -> None:
+    """Rename the folder of a broker that has just joined to ``broker-<id>``.
+
+    Raises:
+        ForeignDataDir: A folder of that name holds other data.
+    """
+    target = folder.with_name(f"broker-{identity.broker_id}")
+    if not target.exists():
+        await asyncio.to_thread(folder.rename, target)
+        return
+    existing = (await _identities([target]))[0].get(identity.broker_id)
+    if existing is None or existing.disk_id != identity.disk_id:
+        raise ForeignDataDir(f"{target} holds data of another cluster or broker: move that folder away")
+    shutil.rmtree(folder)  # an earlier task that had timed out has created the same broker meanwhile
 
 
 async def _join(folder: Path, plan: JoiningPlan, node_id: str, zone: str) -> int:
@@ -168,11 +186,11 @@ async def _join(folder: Path, plan: JoiningPlan, node_id: str, zone: str) -> int
     disk = RealDisk(folder)
     try:
         await disk.lock()
-        broker_id = (await join(real_runtime(), disk, plan, node_id=node_id, zone=zone)).broker_id
-        _name_folder(folder, broker_id)
+        identity = await join(real_runtime(), disk, plan, node_id=node_id, zone=zone)
+        await _name_folder(folder, identity)
     finally:
         await disk.close()
-    return broker_id
+    return identity.broker_id
 
 
 @ray.remote
@@ -217,6 +235,8 @@ class BrokerHost:
         self._broker: Broker | None = None
         self._tunnels: Tunnels | None = None
         self._recovered = "the journal is being read"
+        self._stopping = asyncio.Lock()
+        self._drain_watch: asyncio.Task[None] | None = None
 
     def _disk(self) -> RealDisk:
         return RealDisk(broker_folder(self._launch.data_dir, self._launch.broker_id))
@@ -338,9 +358,29 @@ class BrokerHost:
             await asyncio.to_thread(record_data_dir, launch.cluster, cluster_id, launch.data_dir, archive)
         self._tunnels = Tunnels(self._broker.server.accept)
         self._export_metrics(self._broker, disk)
+        self._drain_watch = asyncio.create_task(self._stop_with_node(self._broker))
         gc.collect()
         gc.freeze()
         return self._info(self._broker)
+
+    async def _stop_with_node(self, broker: Broker) -> None:
+        """Close the broker cleanly before its node stops, and exit, because the node waits for its actors."""
+
+        def leads() -> bool:
+            return any(
+                replica.staged is not None and len(replica.node.conf.voters) > 1
+                for replica in broker.replicas
+                if replica is not broker.metadata.replica
+            )
+
+        place = broker.place
+        await wait_until_node_stops(place.node_id, is_transient=place.is_transient, leads=leads)
+        try:
+            await self.stop()
+            logger.info("broker %d has stopped cleanly, because its node is stopping", broker.broker_id)
+        except (RaftlogError, OSError):
+            logger.exception("broker %d did not stop cleanly", broker.broker_id)
+        os._exit(0)
 
     def _note_progress(self, recovered: int, replicas: int) -> None:
         self._recovered = f"{recovered} of {replicas} replicas are recovered"
@@ -406,9 +446,10 @@ class BrokerHost:
 
     async def stop(self) -> None:
         """Close the broker cleanly. Afterwards the caller may kill the actor."""
-        if self._broker is not None:
-            broker, self._broker, self._tunnels = self._broker, None, None
-            await broker.close()
+        async with self._stopping:  # a second caller must not kill the actor while the first is flushing
+            if self._broker is not None:
+                broker, self._broker, self._tunnels = self._broker, None, None
+                await broker.close()
 
 
 BrokerActor: Any = ray.remote(BrokerHost)

@@ -30,8 +30,9 @@ from raftlog.actors.broker import (
 )
 from raftlog.actors.data_dirs import resolve_data_dir
 from raftlog.actors.metadata_logs import read_logs, read_logs_here
+from raftlog.actors.node_drain import draining_nodes, is_stopping
 from raftlog.actors.options import Actor, broker_options, probe_options
-from raftlog.actors.ray_internals import internal
+from raftlog.actors.worker_groups import WorkerGroups
 from raftlog.archive.cuts import Cut, Tail
 from raftlog.broker.bootstrap.founding import FoundingPlan
 from raftlog.broker.bootstrap.joining import JoiningPlan
@@ -39,10 +40,12 @@ from raftlog.broker.bootstrap.metadata_logs import MetadataLog
 from raftlog.config import BrokerConfig
 from raftlog.controller.controller import ObservedProcesses
 from raftlog.controller.reconcile import JoinBroker, Node, StartBroker
+from raftlog.controller.sizing import WorkerGroup
 from raftlog.errors import (
     Busy,
     ClusterInUse,
     DataDirError,
+    ForeignDataDir,
     IncompatibleVersion,
     RaftlogError,
     RequestTimeout,
@@ -63,6 +66,9 @@ _BUSY_S: Final = 1.5
 """A broker that uses less processor time than this between two looks, and recovers no replica, makes no
 progress. Ray alone uses about 0.4 s in that time."""
 _RETRY_S: Final = 0.5
+_PROBE_RETRY_S: Final = 2.0
+_AUTOSCALED_RETRY_S: Final = 900.0
+"""The backoff after a failed probe of an autoscaled node. It exceeds Ray's usual idle timeouts."""
 _RESTORE_TIMEOUT_S: Final = 86_400.0
 """For what a broker gets from the archive at its first start: all of its compacted topics."""
 
@@ -110,6 +116,13 @@ class ClusterSpec(GrowingStruct, frozen=True):
 
     _first_fields = 12
 
+    def without_one_time_options(self) -> ClusterSpec:
+        """Return the arguments for a start that no user has just requested.
+
+        ``new_id`` stays, because without the right to bootstrap it only names the cluster that is expected.
+        """
+        return msgspec.structs.replace(self, take_over=False, cut=None, moves_archive=False)
+
     def unlike(self, running: ClusterSpec, usual_dir: str) -> dict[str, object]:
         """The settings of a running cluster that differ from explicit settings of this one.
 
@@ -140,10 +153,26 @@ class RayNode(msgspec.Struct, frozen=True):
     host: str
     zone: str
     is_transient: bool = False
+    group: WorkerGroup | None = None
 
-    def seen(self, disks: Iterable[int] = (), *, draining: bool = False) -> Node:
-        """As the controller knows it."""
-        return Node(self.node_id, self.zone, draining, frozenset(disks), self.is_transient)
+    def seen(self, disks: Iterable[int] = (), drain_deadline_ms: int | None = None) -> Node:
+        """Return the controller's view of this node.
+
+        Args:
+            disks: The brokers whose data the node has.
+            drain_deadline_ms: When Ray stops the draining node: 0 if it has no deadline, and None if the node
+                is not draining.
+        """
+        return Node(
+            self.node_id,
+            self.zone,
+            draining=drain_deadline_ms is not None,
+            disks=frozenset(disks),
+            is_transient=self.is_transient,
+            is_restarting=bool(drain_deadline_ms) and not self.is_transient,
+            is_stopping=is_stopping(drain_deadline_ms or 0),
+            group=self.group,
+        )
 
 
 class RayBrokerProcesses:
@@ -157,6 +186,8 @@ class RayBrokerProcesses:
         running: broker id -> its actor, and where it runs.
         start_errors: broker id -> why it does not run.
         gone: brokers that have lost their data.
+        predecessor: The id of the cluster that this one has replaced at the user's request, or empty. Its
+            folders are renamed when a node returns with them.
     """
 
     def __init__(self, spec: ClusterSpec, wake: Callable[[], None]) -> None:
@@ -168,6 +199,10 @@ class RayBrokerProcesses:
         self._disks: dict[str, set[int]] = {}
         """Node id -> brokers whose data it has, for the nodes that have answered."""
         self._nodes: dict[str, RayNode] = {}
+        self._groups = WorkerGroups()
+        self._unusable: dict[str, str] = {}
+        """Node id -> the reason why no broker may join there."""
+        self.predecessor = ""
         self.gone: set[int] = set()
         self._failing: set[int] = set()
         """Brokers whose last start failed."""
@@ -181,25 +216,42 @@ class RayBrokerProcesses:
     async def observe(self) -> ObservedProcesses:
         """Observe the nodes that have answered a probe. Other nodes are probed, and appear when they have
         answered."""
+        self._nodes = await self.list_nodes()
         try:
-            self._nodes, draining = alive_nodes(), draining_nodes()
+            draining, without_cpus = draining_nodes(), _workers_without_cpus()
         except Exception as error:  # whatever Ray raises while its control store (GCS) is down
             raise Busy(f"Ray does not list its nodes: {error}") from error
-        for node_id in self._nodes.keys() - self._disks.keys():
+        # A usable node is probed only once, because every task resets the autoscaler's idle timer.
+        for node_id in self._nodes.keys() - self._disks.keys() - draining.keys():
             self._run_once(node_id, self._probe_node(node_id))
-        for node_id in self._disks.keys() - self._nodes.keys():
-            del self._disks[node_id]
+        for known in (self._disks, self._unusable):
+            for node_id in known.keys() - self._nodes.keys():
+                del known[node_id]
         busy = {each for each in self._in_progress if isinstance(each, int)}
         return ObservedProcesses(
             {
-                node_id: self._nodes[node_id].seen(disks, draining=node_id in draining)
+                node_id: self._nodes[node_id].seen(disks, draining.get(node_id))
                 for node_id, disks in self._disks.items()
             },
             frozenset(self.running.keys() | busy),
             frozenset(self.gone),
             any(isinstance(each, RayNode) for each in self._in_progress),
             frozenset(busy - self._failing),
+            dict.fromkeys(without_cpus, "the node offers no CPUs") | self._unusable,
         )
+
+    async def list_nodes(self) -> dict[str, RayNode]:
+        """Return the live nodes that offer CPUs, by id, each with its autoscaled group.
+
+        Raises:
+            Busy: Ray does not respond.
+        """
+        try:
+            nodes = alive_nodes()
+            groups = await self._groups.of({node.node_id: node.host for node in nodes.values()})
+        except Exception as error:  # whatever Ray raises while its control store (GCS) is down
+            raise Busy(f"Ray does not list its nodes: {error}") from error
+        return {each: msgspec.structs.replace(node, group=groups[each]) for each, node in nodes.items()}
 
     async def start(self, action: StartBroker) -> None:
         """Start a broker in the background."""
@@ -286,6 +338,8 @@ class RayBrokerProcesses:
                 f"nodes have raftlog {', '.join(sorted(versions))}, the head node has {software_version()}"
             )
         for probe in probes:
+            if probe.unsafe and not probe.identities:
+                continue  # the controller must not see this node, or a broker would join there
             self._disks[probe.node_id] = {
                 broker_id
                 for broker_id, identity in probe.identities.items()
@@ -330,11 +384,38 @@ class RayBrokerProcesses:
         return {broker_id: log for answer in answers for broker_id, log in answer.items()}
 
     async def _probe_node(self, node_id: str) -> None:
+        """Find out which data a new node has. A node that cannot run a broker is probed again later."""
         try:
-            await self.probe([node_id])
+            for probe in await self.probe([node_id]):
+                await self._check_usable(probe)
         except RaftlogError as error:
-            logger.warning("node %s gets no broker of %s: %s", node_id, self.spec.name, error)
-            await asyncio.sleep(_RETRY_S)
+            self._disks.pop(node_id, None)
+            if self._unusable.get(node_id) != error.message:
+                logger.warning("node %s gets no broker of %s: %s", node_id, self.spec.name, error)
+            self._unusable[node_id] = error.message
+            # Frequent probes would keep an autoscaled node from ever being idle.
+            is_autoscaled = node_id in self._nodes and self._nodes[node_id].group is not None
+            is_lasting = is_autoscaled and not isinstance(error, RequestTimeout)
+            await asyncio.sleep(_AUTOSCALED_RETRY_S if is_lasting else _PROBE_RETRY_S)
+        else:
+            self._unusable.pop(node_id, None)
+
+    async def _check_usable(self, probe: NodeProbe) -> None:
+        """Raise DataDirError if the node has no broker of this cluster, and must not get a new one."""
+        assert self.plan is not None, "the controller observes only a running cluster"
+        clusters = {identity.cluster_id for identity in probe.identities.values()}
+        if self.plan.cluster_id in clusters:
+            return
+        if self.predecessor in clusters:
+            disks = self._disks.pop(probe.node_id)  # no broker may join before the folders are renamed
+            await self.set_aside([probe.node_id], self.predecessor)
+            self._disks[probe.node_id] = disks
+        if others := sorted(clusters - {self.predecessor}):
+            raise ForeignDataDir(
+                f"{self.spec.data_dir} holds data of another cluster ({others[0]}): move its folders away"
+            )
+        if probe.unsafe:
+            raise DataDirError(probe.unsafe)
 
     def add_data(self, broker_id: int, node_id: str) -> None:
         """Record that the node has the broker's data."""
@@ -648,17 +729,13 @@ def alive_nodes() -> dict[str, RayNode]:
     }
 
 
-def draining_nodes() -> Mapping[str, int]:
-    """Ids of the nodes that are about to leave the Ray cluster (preempted, scaled down, ``ray drain-node``).
-
-    Ray has no public API for this. If the private one is missing or has changed, nodes leave without warning,
-    and their replicas are replaced afterwards.
-    """
-    ask = internal("state", "state", "get_draining_nodes")
-    if ask is None:
-        return {}
-    found = ask()
-    return found if isinstance(found, dict) else {}
+def _workers_without_cpus() -> list[str]:
+    """Return the ids of the live nodes, other than the head, that offer no CPUs."""
+    return [
+        node["NodeID"]
+        for node in ray.nodes()
+        if node["Alive"] and not node["Resources"].keys() & {"CPU", "node:__internal_head__"}
+    ]
 
 
 def _process_of(client_id: str) -> str:

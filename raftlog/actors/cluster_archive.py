@@ -6,8 +6,6 @@ import asyncio
 import time
 from collections.abc import Mapping
 
-import ray
-
 from raftlog.actors.broker_processes import FIRST_CALL_TIMEOUT_S, RayBrokerProcesses, RayNode, cancel
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut
@@ -32,12 +30,14 @@ class ClusterArchive:
 
     Attributes:
         is_restored: the cluster goes on from its archive.
+        predecessor: The id of the cluster that had the archive before this one was restored, or empty.
         warnings: what whoever has started it has to know.
         waits_for: what the start waits for; empty: nothing.
     """
 
     def __init__(self, processes: RayBrokerProcesses) -> None:
         self.is_restored = False
+        self.predecessor = ""
         self.warnings: list[str] = []
         self.waits_for = ""
         self._processes = processes
@@ -85,7 +85,7 @@ class ClusterArchive:
         await processes.found(where, is_restored=True)
         cut = await takeover.take(now_ms(), take_over=take_over)
         await processes.restore(where, self._url, cut)
-        self.is_restored = True
+        self.is_restored, self.predecessor = True, newest.cluster_id
         self.warnings += cut.missing
 
     async def _find_cut(self, bucket: Bucket, cluster_id: str) -> Cut | None:
@@ -127,7 +127,7 @@ class ClusterArchive:
             RaftlogError: see :class:`ArchiveClaim`.
         """
         spec = self._processes.spec
-        if spec.cut is not None and not ray.get_runtime_context().was_current_actor_reconstructed:
+        if spec.cut is not None:
             raise ConfigError(
                 f"cut={spec.cut}: the cluster has its data in {spec.data_dir}, and would go on with those",
                 hint="name an empty data directory",

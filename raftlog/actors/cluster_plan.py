@@ -5,14 +5,15 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
+from math import ceil
 from typing import NamedTuple
 
 from raftlog.actors.broker import NodeProbe
 from raftlog.actors.broker_processes import ClusterSpec, RayNode
 from raftlog.broker.bootstrap.founding import FoundingPlan, decide, half_restored, may_run
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, can_elect, newest
-from raftlog.controller.sizing import choose_nodes, usual_brokers
-from raftlog.errors import ConfigError, DataDirError, DataNotNew, ForeignDataDir
+from raftlog.controller.sizing import choose_nodes, eligible_nodes, usual_brokers
+from raftlog.errors import ConfigError, DataDirError, DataNotFound, DataNotNew, ForeignDataDir
 from raftlog.storage.identity import Identity
 
 
@@ -39,6 +40,7 @@ def plan_cluster(
     logs: Mapping[int, MetadataLog],
     *,
     has_archive: bool,
+    may_bootstrap: bool = True,
 ) -> ClusterPlan:
     """Decide how a cluster of which no broker runs is started.
 
@@ -47,8 +49,10 @@ def plan_cluster(
         probes: what their data directories hold.
         logs: broker id -> what it has of the metadata, for all that have an identity.
         has_archive: the cluster is being started with an archive.
+        may_bootstrap: False if the cluster has run before, so that empty disks mean that its nodes are away.
 
     Raises:
+        DataNotFound: There is no complete cluster on the disks, and bootstrapping one is not allowed.
         MajorityLost: too few brokers have their data here.
         ForeignDataDir, DataDirError, ConfigError: the data or arguments do not fit.
     """
@@ -65,7 +69,8 @@ def plan_cluster(
                     "move away the directory that does not belong to it"
                 )
             where.setdefault(broker_id, []).append(probe.node_id)
-    sites = [node.seen() for node in nodes.values()]
+    at_least = ceil((spec.brokers or 0) / spec.brokers_per_node)
+    sites = eligible_nodes((node.seen() for node in nodes.values()), at_least=at_least)
     count = spec.brokers if spec.brokers is not None else usual_brokers(sites, spec.brokers_per_node)
     if not found:
         if damaged := [folder for probe in probes for folder in probe.damaged]:
@@ -87,6 +92,12 @@ def plan_cluster(
     # Otherwise a missing identity was lost, and the directory must not be founded again.
     is_founding = not set(may_run(plan, found)) <= {each for each in found if found[each] is not None}
     is_founding |= interrupted is not None
+    if is_founding and not may_bootstrap:
+        raise DataNotFound(
+            f"no node of the Ray cluster has the data of cluster {spec.name!r} in {spec.data_dir}",
+            path=spec.data_dir,
+            hint="bring back its nodes; if their disks are lost, start it from its archive, or with new=True",
+        )
     recent = newest(logs.values())
     left = () if recent is None else recent.left  # their nodes are back, and may get new brokers
     brokers = [broker_id for broker_id in may_run(plan, found) if broker_id not in left]
@@ -101,6 +112,9 @@ def plan_cluster(
     free = choose_nodes(sites, load, spec.brokers_per_node)
     assigned = {broker_id: assigned.get(broker_id) or nodes[next(free)] for broker_id in brokers}
     _check_majority(spec, plan, found, assigned, logs)
+    chosen = {node.node_id for node in assigned.values()}
+    if is_founding and (unsafe := [each.unsafe for each in probes if each.unsafe and each.node_id in chosen]):
+        raise ConfigError(unsafe[0], hint="name an absolute path on a disk that outlives the job")
     return ClusterPlan(plan, assigned, is_founding, recent)
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import enum
 import logging
 import os
+import re
 import tempfile
 import time
 import zlib
@@ -28,6 +29,7 @@ from raftlog.telemetry.visible import shell_command, shown_address
 logger = logging.getLogger("raftlog.actors")
 
 _FOLDER_MODE: Final = 0o700
+_VARIABLE: Final = re.compile(r"\$(\w+|\{[^}]*\})")
 
 
 class KnownDataDir(msgspec.Struct, frozen=True):
@@ -70,6 +72,18 @@ class Known(msgspec.Struct, frozen=True):
 def resolve_data_dir(data_dir: str) -> Path:
     """The path of a data directory on this node."""
     return Path(os.path.expandvars(data_dir)).expanduser()
+
+
+def check_location(data_dir: str) -> str:
+    """Return why new data must not be put into this directory on this node, or "" if it is safe."""
+    path = resolve_data_dir(data_dir)
+    if unset := _VARIABLE.search(str(path)):
+        return f"data_dir {data_dir!r} uses the variable {unset[0]}, which is not set on the node"
+    if not path.is_absolute():
+        return f"data_dir {data_dir!r} must be an absolute path on the node, got {str(path)!r}"
+    if "runtime_resources" in path.parts:
+        return f"data_dir {str(path)!r} is inside Ray's cache of the job's working_dir, which Ray deletes"
+    return ""
 
 
 def record_data_dir(cluster: str, cluster_id: str, data_dir: str, archive: str = "") -> None:
@@ -191,15 +205,28 @@ def choose_data_dir(
     raise _not_found(cluster, candidates[0], directories_of_others(last, known))
 
 
-def check_named(cluster: str, known: Collection[Known]) -> None:
-    """Check a directory that was named and has no data.
+def check_named(cluster: str, known: Collection[Known], data_dir: str = "") -> None:
+    """Check that a directory which the user named is not empty merely because the data is somewhere else.
+
+    Args:
+        cluster: The name of the cluster.
+        known: The directories that all nodes have recorded for clusters with this name.
+        data_dir: The directory as it was given, or empty to check only for missing mounts.
 
     Raises:
-        DataNotFound: it had data, on a disk that is not mounted now.
+        DataNotFound: The directory had data on a disk that is not mounted now, or the same ``data_dir`` used
+            to mean another directory, which still has the data.
     """
     for each in known:
+        before = each.place.data_dir
+        # Release 1.0 left relative paths to each node. Today the caller has made them absolute.
+        was_relative = not before.startswith(("/", "~", "$")) and data_dir.endswith(f"/{Path(before)}")
+        has_moved = each.state in (State.HERE, State.ASTRAY) and (before == data_dir or was_relative)
         if each.is_asked and each.state is State.UNMOUNTED:
             raise _not_found(cluster, each, directories_of_others(each.place.cluster_id, known))
+        if has_moved and not each.is_asked:
+            astray = msgspec.structs.replace(each, state=State.ASTRAY)
+            raise _not_found(cluster, astray, directories_of_others(each.place.cluster_id, known))
 
 
 def directories_of_others(cluster_id: str, known: Collection[Known]) -> list[str]:

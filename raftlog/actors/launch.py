@@ -7,11 +7,9 @@ import logging
 import os
 import re
 import socket
-import tempfile
 import time
 import uuid
 from collections.abc import Collection
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import ray
@@ -28,17 +26,19 @@ from raftlog.actors.metadata import MetadataActor
 from raftlog.actors.options import NAMESPACE, Actor, metadata_name, metadata_options
 from raftlog.actors.origin import Origin
 from raftlog.actors.ray_internals import internal
+from raftlog.actors.start_directory import choose_directory
 from raftlog.actors.waiting import waiting_for
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
 from raftlog.client.admin.readiness import is_of_this_machine
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.config import BrokerConfig
-from raftlog.environment import Environment, default_data_dir
+from raftlog.environment import Environment
 from raftlog.errors import (
     AlreadyRunning,
     ConfigError,
     DataDirLocked,
+    DataNotFound,
     NoRay,
     NotRunning,
     RaftlogError,
@@ -85,7 +85,8 @@ def start(options: StartOptions) -> Bootstrap:
 
     Raises:
         DataDirError, ConfigError, IncompatibleVersion: the cluster cannot be started.
-        AlreadyRunning: with ``new``, ``cut`` or ``move_archive``, if a cluster with this name runs.
+        AlreadyRunning: with ``new``, ``cut`` or ``move_archive``, if a cluster with this name runs. Also if a
+            data directory or an archive is named, and the running cluster is ephemeral.
         RequestTimeout: Ray has not placed an actor, or it does not answer.
     """
     from raftlog.actors.broker_processes import ClusterSpec  # imports the broker, which clients do not need
@@ -104,49 +105,25 @@ def start(options: StartOptions) -> Bootstrap:
         settings["archive"] = archive
     if not ray.is_initialized():
         _init_ray()
-    name, data_dir = options.name, options.data_dir
-    usual_dir = environment.data_dir or default_data_dir(name)
-    if options.ephemeral:
-        data_dir = usual_dir = Path(tempfile.gettempdir()) / f"raftlog-{uuid.uuid4().hex}"
+    name = options.name
+    data_dir, usual_dir, is_usual = choose_directory(options, environment)
     spec = ClusterSpec(
         name=name,
         brokers=options.brokers,
-        data_dir=str(data_dir or usual_dir),
+        data_dir=data_dir,
         ephemeral=options.ephemeral,
         config={"log_format": environment.log_format, "log_level": environment.log_level} | settings,
         host=_LOOPBACK if _is_ray_of_this_process() else None,
         brokers_per_node=options.brokers_per_node,
         replace_after_s=options.replace_after,
-        is_usual=data_dir is None and environment.data_dir is None,
+        is_usual=is_usual,
         new_id=str(uuid.uuid4()) if options.new else "",
         asked_by=uuid.uuid4().hex,
         take_over=options.take_over,
         cut=options.cut,
         moves_archive=options.move_archive is not None,
     )
-    # A head with an earlier release must not start the cluster without these.
-    asked = all_or_nothing(spec) if spec.cut is not None or spec.moves_archive else spec
-    actor = MetadataActor.options(**metadata_options(name)).remote(asked)
-    try:
-        with waiting_for(lambda: _activity(actor) or f"Ray to start the brokers of cluster {name!r}"):
-            if options.take_over and archive is not None and _activity(actor):
-                _call(actor, "bootstrap", archive, timeout=START_TIMEOUT_S)  # an earlier start may wait
-            bootstrap: Bootstrap = _call(actor, "bootstrap", timeout=START_TIMEOUT_S)
-            running: ClusterSpec = _call(actor, "spec", timeout=START_TIMEOUT_S)
-            origin: Origin = _call(actor, "origin", timeout=START_TIMEOUT_S)
-    except RaftlogError as error:
-        ray.kill(actor)
-        if isinstance(error, DataDirLocked):  # as when two scripts run at once
-            hint = "ephemeral=True (--ephemeral) takes a directory of its own, which goes at the end"
-            raise DataDirLocked(error.message, **error.details | {"hint": hint}) from None
-        raise
-    except GetTimeoutError:
-        activity = _activity(actor)
-        what = f"waits for {activity}, and" if activity else "was not placed on the head node, or"
-        raise RequestTimeout(
-            f"the metadata actor of cluster {name!r} {what} has not started the cluster "
-            f"within {START_TIMEOUT_S:g} s; it continues: start again to wait, or shut it down"
-        ) from None
+    bootstrap, running, origin = _run(spec, usual_dir)
     if running.asked_by != spec.asked_by:
         origin = Origin("adopted", running.data_dir, warnings=origin.warnings * (origin.how == "restored"))
         is_moved = not spec.moves_archive or (
@@ -154,14 +131,100 @@ def start(options: StartOptions) -> Bootstrap:
         )
         if options.new or not is_moved or spec.cut not in (None, running.cut):
             raise AlreadyRunning(f"cluster {name!r} runs already, with its data in {running.data_dir}")
+        if running.ephemeral and not spec.ephemeral:
+            _check_may_join_ephemeral(spec)
+    else:
+        _warn_of_job_environment(name)
     _log_origin(name, origin)
     kept = ", ".join(
         f"{field}={'as many as needed' if (field, value) == ('brokers', None) else value}"
-        for field, value in spec.unlike(running, str(usual_dir)).items()
+        for field, value in spec.unlike(running, usual_dir).items()
     )
     if kept:
         logger.warning("cluster %r runs already, with %s: stop and start it to change that", name, kept)
     return bootstrap
+
+
+def _run(
+    spec: ClusterSpec, usual_dir: str, *, may_replace: bool = True
+) -> tuple[Bootstrap, ClusterSpec, Origin]:
+    """Find or create the metadata actor, and wait until its cluster runs.
+
+    Returns:
+        How to connect, the arguments that the actor has, and how it has started the cluster.
+    """
+    name, archive = spec.name, spec.config.get("archive")
+    # A head with an earlier release must not start the cluster without these.
+    asked = all_or_nothing(spec) if spec.cut is not None or spec.moves_archive else spec
+    actor = MetadataActor.options(**metadata_options(name)).remote(asked)
+    try:
+        with waiting_for(lambda: _activity(actor) or f"Ray to start the brokers of cluster {name!r}"):
+            if spec.take_over and archive is not None and _activity(actor):
+                _call(actor, "bootstrap", archive, timeout=START_TIMEOUT_S)  # an earlier start may wait
+            return (
+                _call(actor, "bootstrap", timeout=START_TIMEOUT_S),
+                _call(actor, "spec", timeout=START_TIMEOUT_S),
+                _call(actor, "origin", timeout=START_TIMEOUT_S),
+            )
+    except RaftlogError as error:
+        only_recovers = may_replace and error.details.pop("only_recovers", False)
+        if only_recovers and not _asks_for_more(
+            spec, _call(actor, "spec", timeout=START_TIMEOUT_S), usual_dir, error
+        ):
+            raise  # the actor stays, and starts the cluster as soon as enough nodes are back
+        ray.kill(actor)
+        if isinstance(error, DataDirLocked):  # as when two scripts run at once
+            hint = "ephemeral=True (--ephemeral) takes a directory of its own, which goes at the end"
+            raise DataDirLocked(error.message, **error.details | {"hint": hint}) from None
+        if not only_recovers:
+            raise
+    except GetTimeoutError:
+        activity = _activity(actor)
+        what = f"waits for {activity}, and" if activity else "was not placed on the head node, or"
+        raise RequestTimeout(
+            f"the metadata actor of cluster {name!r} {what} has not started the cluster "
+            f"within {START_TIMEOUT_S:g} s; it continues: start again to wait, or shut it down"
+        ) from None
+    _wait_until_name_is_free(name)
+    return _run(spec, usual_dir, may_replace=False)
+
+
+def _asks_for_more(spec: ClusterSpec, waiting: ClusterSpec, usual_dir: str, error: RaftlogError) -> bool:
+    """Return whether a start should replace a metadata actor that is waiting for its cluster's data.
+
+    A start that merely repeats the original one leaves the actor in place. Otherwise a job that is submitted
+    while the nodes are still returning could bootstrap an empty cluster on the first new node.
+    """
+    return bool(
+        spec.asked_by == waiting.asked_by  # the actor died during this very call
+        or spec.new_id
+        or spec.take_over
+        or spec.cut is not None
+        or spec.moves_archive
+        or waiting.ephemeral
+        or spec.unlike(waiting, usual_dir)
+        or (isinstance(error, DataNotFound) and spec.config.get("archive"))
+    )
+
+
+def _check_may_join_ephemeral(spec: ClusterSpec) -> None:
+    """Reject a start that names durable storage, because the running cluster is ephemeral. Otherwise warn."""
+    what = f"cluster {spec.name!r} is already running and is ephemeral, so its data is deleted when it stops"
+    if not spec.is_usual or spec.config.get("archive"):
+        raise AlreadyRunning(f"{what}; this start asked for a durable cluster")
+    logger.warning("%s; give a durable cluster another name", what)
+
+
+def _warn_of_job_environment(name: str) -> None:
+    """Warn that brokers outlive this job with its environment variables, which Ray passes to its actors."""
+    inherited = ray.get_runtime_context().runtime_env.get("env_vars") or {}
+    if variables := sorted(each for each in inherited if not each.startswith("RAY_")):
+        logger.warning(
+            "the brokers of cluster %r keep this job's environment variables (%s) until the cluster is shut "
+            "down, and these override the nodes' own; start the cluster outside the job to avoid that",
+            name,
+            ", ".join(variables),
+        )
 
 
 def _activity(actor: Actor) -> str:

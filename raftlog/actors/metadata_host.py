@@ -3,6 +3,11 @@
 The actor is named, detached, pinned to the head node and restarted by Ray. It has no state that it could not
 find again: the cluster's identity is on the brokers' disks, topics and assignments are in the metadata Raft
 group, and running brokers are found by their names. Clients continue to produce and consume while it is down.
+
+Ray restarts the actor with its original arguments, possibly months later and before most nodes are back.
+Decisions that may discard data therefore belong to the first attempt of the first process, which a user has
+just requested. Every later attempt only adopts running brokers or recovers them from a majority of their
+disks. It never bootstraps a cluster, restores one from the archive, takes an archive over, or renames data.
 """
 
 from __future__ import annotations
@@ -10,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import warnings
 from typing import Final
 
 import msgspec
@@ -91,12 +97,19 @@ class ClusterHost:
         self._is_stopped = False
         self._client: ClusterClient | None = None
         self._retry: asyncio.TimerHandle | None = None
+        self._is_requested = not _was_restarted()
+        """True only during the attempt to start the cluster that a user has just requested."""
         self._try_to_start()
         self._controller_task: asyncio.Task[None] | None = None
         self._export_task: asyncio.Task[None] | None = None
         self._admission_task: asyncio.Task[None] | None = None
 
     def _try_to_start(self) -> None:
+        if self._retry is not None:
+            self._is_requested = False
+        if not self._is_requested:
+            self._processes.spec = self._processes.spec.without_one_time_options()
+            self._processes.predecessor = ""
         self._started: asyncio.Task[None] = asyncio.get_running_loop().create_task(self._start())
         self._started.add_done_callback(self._start_tried)
 
@@ -126,7 +139,12 @@ class ClusterHost:
         """
         if take_over:
             self._archive.stop_waiting(take_over)
-        await asyncio.shield(self._started)
+        is_requested = self._is_requested
+        try:
+            await asyncio.shield(self._started)
+        except RaftlogError as error:
+            error.details["only_recovers"] = not is_requested  # see ``launch.start``
+            raise
         return self._bootstrap()
 
     def _bootstrap(self) -> Bootstrap:
@@ -276,7 +294,7 @@ class ClusterHost:
     async def _start(self) -> None:
         processes = self._processes
         running = await self._adopt_running()
-        nodes = alive_nodes()
+        nodes = await processes.list_nodes()
         known: list[Known] = []
         archive = self._archive = ClusterArchive(processes)
         if running:  # running brokers know the cluster; the controller probes the nodes for others
@@ -299,6 +317,7 @@ class ClusterHost:
                 processes.add_data(broker_id, node.node_id)
             if plan.is_founding:
                 await archive.found(plan.founding.cluster_id, plan.nodes)
+                processes.predecessor = archive.predecessor
             else:
                 await archive.claim(plan.founding.cluster_id, plan.log)
         await processes.start_all(
@@ -348,7 +367,14 @@ class ClusterHost:
         logs = await self._processes.read_logs(probes)
         nodes = {probe.node_id: nodes[probe.node_id] for probe in probes}  # others have gone meanwhile
         has_archive = self._find_archive() is not None
-        return plan_cluster(self._processes.spec, nodes, probes, logs, has_archive=has_archive)
+        return plan_cluster(
+            self._processes.spec,
+            nodes,
+            probes,
+            logs,
+            has_archive=has_archive,
+            may_bootstrap=self._is_requested,
+        )
 
     async def _let_clients_in(self) -> None:
         """The process of this actor before may have died while it saved the cluster. The cluster goes on, and
@@ -471,8 +497,16 @@ class ClusterHost:
                 processes.spec = msgspec.structs.replace(spec, data_dir=data_dir)
                 return await processes.probe(nodes)
         elif not any(probe.identities or probe.damaged for probe in probes):
-            check_named(spec.name, known)
+            # With a Ray of its own, a program's relative paths have always been those of its directory.
+            check_named(spec.name, known, spec.data_dir if spec.host is None else "")
         return probes
+
+
+def _was_restarted() -> bool:
+    """Return whether Ray has restarted this actor."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # Ray uses a deprecated property of its own here
+        return bool(ray.get_runtime_context().was_current_actor_reconstructed)
 
 
 def _end_this_actor() -> None:

@@ -66,6 +66,11 @@ def probe_options(node_id: str) -> dict[str, Any]:
     return {"num_cpus": 0, "max_retries": 2, "label_selector": {"ray.io/node-id": node_id}}
 
 
+def head_task_options() -> dict[str, Any]:
+    """Return the options of a short task on the head node."""
+    return {"num_cpus": 0, "resources": {"node:__internal_head__": _HEAD_NODE_SHARE}}
+
+
 def promises_options() -> dict[str, Any]:
     """The promises actor belongs to one process of a job and ends with it."""
     return {"num_cpus": 0, "max_restarts": 0, "max_task_retries": 0, "max_concurrency": 1000}

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 
 INTERVAL_S: Final = 2.0
 _INTERVAL_MIN_S: Final = 0.1
+_NODES_NAMED_MAX: Final = 3
 _NUMBERS: Final = frozenset(
     {"partition", "partitions", "term", "start", "committed", "end", "replicas held", "leads", "pid"}
     | {"records/s", "MB/s in", "MB/s out", "elections", "dirty"}
@@ -168,6 +169,7 @@ class Look:
             yield saved
         yield ""
         yield brokers_table(self.cluster, self.brokers)
+        yield from _nodes_without_brokers(self.cluster)
         if self.topics:
             yield ""
             yield partitions_table(self.topics, None if self.brokers is None else self.partitions)
@@ -176,6 +178,16 @@ class Look:
             yield lagging
         yield ""
         yield _summary(self)
+
+
+def _nodes_without_brokers(cluster: ClusterDescription) -> Iterator[RenderableType]:
+    """Yield one line for each reason why nodes of the Ray cluster have no broker."""
+    from rich.text import Text
+
+    for reason, nodes in cluster.nodes_without_brokers.items():
+        more = len(nodes) - _NODES_NAMED_MAX
+        named = ", ".join(nodes[:_NODES_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+        yield Text(f"no broker on node{'s' * (len(nodes) > 1)} {named}: {reason}")
 
 
 def archive_line(cluster: ClusterDescription) -> str | None:

@@ -36,8 +36,14 @@ class BrokerState(Enum):
     ALIVE = "alive"
     AWAY = "away"
     """It does not answer, but may be back soon: it keeps its replicas and gets no new ones."""
+    RESTARTING = "restarting"
+    """The broker's node is about to restart. The broker keeps its replicas, but gives up its leaderships."""
     DRAINING = "draining"
     LOST = "lost"
+
+
+STAYING: Final = frozenset({BrokerState.ALIVE, BrokerState.AWAY, BrokerState.RESTARTING})
+"""The states in which a broker keeps its replicas."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,8 +169,11 @@ class Planner:
             return
         for number, current in enumerate(self._current):
             states = {self._brokers[each].state for each in current.brokers}
-            if not states <= {BrokerState.ALIVE, BrokerState.AWAY} or len(current.brokers) != current.factor:
+            if not states <= STAYING or len(current.brokers) != current.factor:
                 self._restore_factor(number)
+            planned = self._planned[number]
+            if planned and self._brokers[planned[0]].state is BrokerState.RESTARTING:
+                self._prefer_staying_broker(number, Reason.LEADER_LEAVES)
         self.spread()
 
     def spread(self) -> bool:

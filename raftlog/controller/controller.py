@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -34,6 +34,7 @@ from raftlog.controller.reconcile import (
     decide,
     find_work,
     intended_size,
+    nodes_without_brokers,
     plan_moves,
 )
 from raftlog.controller.sampling import ClusterView, log_changes
@@ -75,6 +76,8 @@ class ObservedProcesses:
     """A new broker is joining."""
     starting: frozenset[int] = frozenset()
     """Brokers whose process is starting, and has not failed to start before."""
+    unusable: Mapping[str, str] = field(default_factory=dict)
+    """Node id -> the reason why it cannot run a broker, for the live nodes that are not in ``nodes``."""
 
 
 class BrokerProcesses(Protocol):
@@ -130,6 +133,8 @@ class Controller:
         self._wake = asyncio.Event()
         self._observer = Observer(client)
         self._away_since_ms: Mapping[int, int] = {}
+        self._restarting_since_ms: dict[int, int] = {}
+        """Broker id -> when this controller marked it as draining because its node is about to restart."""
         self._size = 0
         self._epoch: int | None = None
         self._yields_until = 0.0
@@ -169,6 +174,10 @@ class Controller:
             processes = await self._processes.observe()  # brokers that were just started are not away
         image, observed = await self._observe(self._observer, processes)
         self._away_since_ms = observed.away_since_ms
+        self._restarting_since_ms = {each: self._restarting_since_ms[each] for each in observed.restarting}
+        self._observer.announce(
+            {**nodes_without_brokers(image, observed, self._policy), **processes.unusable}
+        )
         agenda = self._observer.agenda
         before, self.view = self.view, ClusterView(image, observed, self._loop.time(), +agenda.held)
         log_changes(logger, before, self.view)
@@ -223,14 +232,25 @@ class Controller:
         # A broker that has just lost its data may still count as heard. It must not get new replicas.
         running = look.answering | (look.heard - processes.gone)
         now_ms = self._now_ms()
+        # A broker that is starting is not away: to replace it would take as long. The time of a broker that
+        # has stopped for a restart begins when its node has gone, which other workloads may delay.
+        stopping = {each for node in processes.nodes.values() if node.is_stopping for each in node.disks}
         away_since_ms = {
-            # A broker that is starting is not away: to replace it would take as long.
             broker_id: now_ms
-            if broker_id in processes.starting
+            if broker_id in processes.starting or broker_id in stopping
             else self._away_since_ms.get(broker_id, now_ms)
             for broker_id in look.image.brokers
             if broker_id not in running
         }
+        restarting = frozenset(
+            broker_id
+            for broker_id, since_ms in self._restarting_since_ms.items()
+            if broker_id in look.image.brokers and look.image.brokers[broker_id].draining
+            # A node that keeps draining for a long time is being retired, so its replicas are copied.
+            if broker_id not in running
+            or broker_id in stopping
+            or now_ms - since_ms < self._policy.replace_after_ms
+        )
         return look.image, ObservedCluster(
             processes.nodes,
             processes.processes,
@@ -242,6 +262,7 @@ class Controller:
             look.voters,
             dict(observer.loads),
             self._size,
+            restarting,
         )
 
     async def _decide(self, image: MetadataState, observed: ObservedCluster) -> list[Action]:
@@ -264,6 +285,8 @@ class Controller:
             if isinstance(action, JoinBroker):
                 await self._processes.join(action)
             elif isinstance(action, DrainBroker):
+                if action.is_restart:  # noted first, because the command may succeed although the call fails
+                    self._restarting_since_ms[action.broker_id] = self._now_ms()
                 await self._call(SetDraining(action.broker_id, True))
             else:
                 commands.append(action)

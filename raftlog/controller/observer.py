@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -24,6 +24,7 @@ _SOON_S: Final = 2.0
 _IN_TURN: Final = 32
 """Of the brokers of which nothing new is expected, so many are asked in one look."""
 _BUSY_OVER_S: Final = 60.0
+_NODE_ID_CHARS: Final = 12
 
 
 class Look(NamedTuple):
@@ -64,6 +65,17 @@ class Observer:
         self._busy_since: dict[int, tuple[int, float, int]] = {}
         """Broker id -> (incarnation, time, processor time) at the beginning of the current minute."""
         self._turn = 0
+        self._nodes_without_brokers: dict[str, list[str]] = {}
+
+    def announce(self, reasons: Mapping[str, str]) -> None:
+        """Tell the brokers, with the next requests, why nodes have no broker. They report it to clients.
+
+        Args:
+            reasons: Node id -> the reason.
+        """
+        self._nodes_without_brokers = {}
+        for node_id, reason in sorted(reasons.items()):
+            self._nodes_without_brokers.setdefault(reason, []).append(node_id[:_NODE_ID_CHARS])
 
     async def look(self) -> Look:
         """Find out what has changed.
@@ -137,7 +149,7 @@ class Observer:
         return min(1.0, (now[2] - before_ms) / 1000 / (now[1] - since_s)) if incarnation == now[0] else 0.0
 
     async def _report(self, broker_id: int) -> ReportResponse | None:
-        request = ReportRequest(self._digests.get(broker_id, b""))
+        request = ReportRequest(self._digests.get(broker_id, b""), self._nodes_without_brokers)
         is_there = broker_id in self._heard or broker_id in self._digests
         try:
             async with asyncio.timeout(REPORT_TIMEOUT_S if is_there else _AWAY_TIMEOUT_S):

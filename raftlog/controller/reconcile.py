@@ -5,13 +5,16 @@
     observation                          action
     a broker's process does not run      start it on a node that has its data
     there are too few brokers            let new ones join (``sizing.py``); they get their share of replicas
+    a node is about to restart           move its brokers' leaderships away, but no replicas
     a node is about to leave             drain its brokers: first leaders move away, then replicas
+    a node has too many brokers          drain the newest one, and remove it when it is empty
     a broker stays away                  replace its replicas after a while, or at once if it was draining
     a lost broker has no replicas        remove it from the metadata
     replicas are missing or unbalanced   move them, a few to and from each broker at a time
 
-Between two decisions nothing has to be remembered but since when each broker is away, and how many there were
-then. So another controller can continue in the middle of a move. A move is in progress as long as the
+Between two decisions, the controller remembers only since when each broker has been away or restarting, and
+how many brokers there were. Another controller can therefore continue in the middle of a move, and at worst
+copies the replicas of a broker that was only restarting. A move is in progress as long as the
 configuration of the partition's group is not the one that the metadata want, or old replicas have not left.
 
 A partition without a leader keeps its replicas, wherever they are and whatever state they are in. Nobody
@@ -24,10 +27,26 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
+from math import ceil
 from typing import Final, NamedTuple, TypeAlias
 
-from raftlog.controller.balance import BrokerState, BrokerSummary, Move, PartitionAssignment, Reason, plan
-from raftlog.controller.sizing import Load, choose_nodes, needed_brokers, usual_brokers
+from raftlog.controller.balance import (
+    STAYING,
+    BrokerState,
+    BrokerSummary,
+    Move,
+    PartitionAssignment,
+    Reason,
+    plan,
+)
+from raftlog.controller.sizing import (
+    Load,
+    WorkerGroup,
+    choose_nodes,
+    eligible_nodes,
+    needed_brokers,
+    usual_brokers,
+)
 from raftlog.net.rpc_cluster import LedRow
 from raftlog.state.image import REPLICATION_AUTO, Partition, internal_replication
 from raftlog.state.metadata import MetadataState
@@ -76,6 +95,12 @@ class Node:
     """Ids of the brokers whose data are on this node."""
     is_transient: bool = False
     """It may be taken away at any time, as spot instances are."""
+    is_restarting: bool = False
+    """True if the node is draining, but is expected back with its disk, like a pod that was deleted."""
+    is_stopping: bool = False
+    """True if the node is draining and its deadline is near. Its brokers stop, and are not started again."""
+    group: WorkerGroup | None = None
+    """The autoscaled group of the node, or None if no autoscaler manages the node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +126,8 @@ class ObservedCluster:
     """By broker id."""
     size: int = 0
     """See :func:`intended_size`."""
+    restarting: frozenset[int] = frozenset()
+    """Brokers that are marked as draining only because their node restarts. They keep their replicas."""
 
 
 class Work(NamedTuple):
@@ -134,6 +161,8 @@ class DrainBroker:
     """Mark a broker as draining in the metadata."""
 
     broker_id: int
+    is_restart: bool = False
+    """True if the broker is expected back, so that only its leaderships move."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +183,7 @@ class AssignReplicas:
 
 @dataclass(frozen=True, slots=True)
 class RemoveLostBroker:
-    """Remove a lost broker that has no replicas."""
+    """Remove a broker that has no replicas, and is lost or is one too many on its node."""
 
     broker_id: int
 
@@ -187,6 +216,7 @@ def decide(
     return [
         *_brokers_to_join(image, observed, policy, states, work),
         *_brokers_to_drain(image, observed),
+        *_retire_surplus_brokers(image, observed, policy, states, work),
         *islice(_assignments(image, observed, policy, states, work), _ASSIGNMENTS_MAX),
         *_brokers_to_remove(image, observed, now_ms, policy, states, work),
     ]
@@ -221,6 +251,8 @@ def brokers_to_start(
     """
     where: dict[int, list[str]] = {}
     for node in nodes.values():
+        if node.is_stopping:
+            continue
         for broker_id in node.disks.difference(processes):
             where.setdefault(broker_id, []).append(node.id)
     found = []
@@ -243,17 +275,39 @@ def broker_states(
 ) -> dict[int, BrokerState]:
     """The state of each broker in the metadata."""
     states = {}
+    returned = _returned_brokers(image, observed)
     for broker in image.brokers.values():
         broker_id = broker.broker_id
+        is_leaving = broker.draining and broker_id not in observed.restarting and broker_id not in returned
         if _is_data_lost(broker_id, broker.node_id, observed):
             states[broker_id] = BrokerState.LOST
         elif broker_id in observed.running:
-            states[broker_id] = BrokerState.DRAINING if broker.draining else BrokerState.ALIVE
-        elif broker.draining or _is_away_too_long(broker_id, observed, now_ms, policy):
+            staying = BrokerState.RESTARTING if broker.draining else BrokerState.ALIVE
+            states[broker_id] = BrokerState.DRAINING if is_leaving else staying
+        elif is_leaving or _is_away_too_long(broker_id, observed, now_ms, policy):
             states[broker_id] = BrokerState.LOST
         else:
             states[broker_id] = BrokerState.AWAY
     return states
+
+
+def _returned_brokers(image: MetadataState, observed: ObservedCluster) -> dict[int, str]:
+    """Return broker id -> node id for the brokers whose node has come back with their data, under a new id.
+
+    The metadata still names the old node, and may still mark the broker as draining. Both are corrected when
+    the broker has started and registered again.
+    """
+    # Nodes that share a file system all see the data of a broker that still runs on its old node.
+    is_shared = len({node.disks for node in observed.nodes.values()}) == 1
+    returned = {}
+    for node in observed.nodes.values():
+        for broker_id in () if node.draining else node.disks & image.brokers.keys():
+            broker = image.brokers[broker_id]
+            old = observed.nodes.get(broker.node_id)
+            is_registering = broker.draining and (old is None or (old.draining and not is_shared))
+            if broker.node_id != node.id and (is_registering or broker_id not in observed.running):
+                returned[broker_id] = node.id
+    return returned
 
 
 def _is_data_lost(broker_id: int, node_id: str, observed: ObservedCluster) -> bool:
@@ -278,6 +332,13 @@ def _is_away_too_long(broker_id: int, observed: ObservedCluster, now_ms: int, po
 # -- joining and leaving brokers -----------------------------------------------------------------------------
 
 
+def _usable_nodes(image: MetadataState, observed: ObservedCluster, policy: Policy) -> Sequence[Node]:
+    """Return one node for each machine that is not leaving."""
+    leaving = {broker.node_id for broker in image.brokers.values() if broker.draining}
+    nodes = [node for node in observed.nodes.values() if not node.draining and node.id not in leaving]
+    return _distinct_machines(nodes, policy.brokers_per_node)
+
+
 def _brokers_to_join(
     image: MetadataState,
     observed: ObservedCluster,
@@ -285,21 +346,24 @@ def _brokers_to_join(
     states: Mapping[int, BrokerState],
     work: Work,
 ) -> Iterator[JoinBroker]:
-    """New brokers, at most one on each node."""
-    leaving = {broker.node_id for broker in image.brokers.values() if broker.draining}
-    nodes = [node for node in observed.nodes.values() if not node.draining and node.id not in leaving]
-    usable = _distinct_machines(nodes, policy.brokers_per_node)
-    if not usable:
+    """Yield the nodes on which a new broker should join, each at most once."""
+    machines = _usable_nodes(image, observed, policy)
+    if not machines:
         return
     # A machine with two node ids has just come back: its brokers will be started, however long they were
     # away.
-    machines = {node.id for node in usable}
-    expected = {broker_id for node in nodes if node.id not in machines for broker_id in node.disks}
-    staying = [
-        broker_id
-        for broker_id, state in states.items()
-        if state in (BrokerState.ALIVE, BrokerState.AWAY) or broker_id in expected
-    ]
+    ids = {node.id for node in machines}
+    leaving = {broker.node_id for broker in image.brokers.values() if broker.draining}
+    twins = [node for node in observed.nodes.values() if not node.draining and node.id not in ids | leaving]
+    expected = {broker_id for node in twins for broker_id in node.disks}
+    staying = [broker_id for broker_id, state in states.items() if state in STAYING or broker_id in expected]
+    place = _returned_brokers(image, observed) | {
+        each.broker_id: each.node_id for each in brokers_to_start(image, observed.nodes, observed.processes)
+    }
+    here = Counter(place.get(each, image.brokers[each].node_id) for each in staying)
+    usable = eligible_nodes(
+        machines, here.keys(), at_least=ceil((policy.brokers or 0) / policy.brokers_per_node)
+    )
     wanted = policy.brokers
     if wanted is None:
         wanted = usual_brokers(usable, policy.brokers_per_node, len(staying))
@@ -316,15 +380,42 @@ def _brokers_to_join(
             wanted = max(wanted, intended_size(image, states, observed.size))
     if len(staying) >= wanted or observed.is_joining:
         return
-    place = {
-        each.broker_id: each.node_id for each in brokers_to_start(image, observed.nodes, observed.processes)
-    }
-    here = Counter(place.get(each, image.brokers[each].node_id) for each in staying)
     room = max(policy.brokers_per_node, -(-wanted // len(usable)))
     count = min(wanted - len(staying), _JOINS_AT_ONCE)
     for node_id in dict.fromkeys(islice(choose_nodes(usable, here, policy.brokers_per_node), count)):
         if here[node_id] < room:
             yield JoinBroker(node_id)
+
+
+def nodes_without_brokers(image: MetadataState, observed: ObservedCluster, policy: Policy) -> dict[str, str]:
+    """Return node id -> the reason why it has no broker, for each observed node without one."""
+    occupied = {broker.node_id for broker in image.brokers.values()}
+    occupied.update(_returned_brokers(image, observed).values())
+    staying = [node for node in observed.nodes.values() if not node.draining]
+    eligible = {node.id for node in eligible_nodes(staying, occupied)}
+    enough = policy.brokers
+    if enough is None:
+        hosts = [node for node in staying if node.id in eligible]
+        enough = usual_brokers(hosts, policy.brokers_per_node, len(image.brokers))
+    reasons = {}
+    for node in observed.nodes.values():
+        if node.id in occupied:
+            continue
+        if node.draining:
+            reason = "Ray is draining the node"
+        elif node.group is not None and node.id not in eligible:
+            reason = (
+                f"worker group {node.group.name!r} is autoscaled, and only its minimum of "
+                f"{node.group.min_nodes} nodes get brokers, so that the autoscaler can remove the others"
+            )
+        elif len(image.brokers) < enough:
+            reason = "a broker is about to join"
+        elif policy.brokers is not None:
+            reason = f"the cluster was started with a fixed number of brokers ({policy.brokers})"
+        else:
+            reason = "the cluster has enough brokers; more join when its data or load require it"
+        reasons[node.id] = reason
+    return reasons
 
 
 def intended_size(image: MetadataState, states: Mapping[int, BrokerState], before: int) -> int:
@@ -355,8 +446,51 @@ def _distinct_machines(nodes: Sequence[Node], brokers_per_node: int) -> Sequence
 def _brokers_to_drain(image: MetadataState, observed: ObservedCluster) -> Iterator[DrainBroker]:
     for broker in image.brokers.values():
         node = observed.nodes.get(broker.node_id)
-        if node is not None and node.draining and not broker.draining:
-            yield DrainBroker(broker.broker_id)
+        if node is None or not node.draining or broker.draining:
+            continue
+        # A broker that has already stopped for a restart has no leaderships left to give up.
+        if not node.is_restarting or broker.broker_id in observed.running:
+            yield DrainBroker(broker.broker_id, node.is_restarting)
+
+
+def _retire_surplus_brokers(
+    image: MetadataState,
+    observed: ObservedCluster,
+    policy: Policy,
+    states: Mapping[int, BrokerState],
+    work: Work,
+) -> Iterator[DrainBroker | RemoveLostBroker]:
+    """Drain and then remove the newest broker of a node that has more than its share, one at a time.
+
+    Such a node holds several votes, so losing it alone may cost a majority. Release 1.0 added a second broker
+    to a node that came back after a drain. With a fixed number of brokers, a node also gets a second one
+    while another node is away.
+    """
+    nodes = [node for node in observed.nodes.values() if not node.draining]
+    if len({node.disks for node in nodes}) <= 1:
+        return  # nodes that share their directories are one machine, however the brokers are spread
+    on_node: dict[str, list[int]] = {}
+    for broker in image.brokers.values():
+        if not broker.draining:
+            on_node.setdefault(broker.node_id, []).append(broker.broker_id)
+    hosts = eligible_nodes(_distinct_machines(nodes, policy.brokers_per_node), on_node)
+    share = max(policy.brokers_per_node, ceil((policy.brokers or 0) / len(hosts)))
+    for broker_id, state in states.items():
+        is_empty = broker_id not in work.held and broker_id not in observed.voters
+        neighbours = on_node.get(image.brokers[broker_id].node_id, ())
+        if state is BrokerState.DRAINING and is_empty and len(neighbours) >= share:
+            yield RemoveLostBroker(broker_id)
+    surplus = [max(brokers) for brokers in on_node.values() if len(brokers) > share]
+    is_calm = not observed.is_joining and len(nodes) == len(observed.nodes)
+    if not surplus or not is_calm or set(states.values()) != {BrokerState.ALIVE}:
+        return
+    # The drain could never finish if the other brokers were too few for a topic's replicas. With a fixed
+    # number of brokers, a successor joins on another node.
+    replicas_max = max(
+        (len(each.replicas) for topic in image.topics.values() for each in topic.partitions), default=1
+    )
+    if max(len(states) - 1, policy.brokers or 0) >= replicas_max:
+        yield DrainBroker(max(surplus))
 
 
 def _brokers_to_remove(
@@ -374,7 +508,8 @@ def _brokers_to_remove(
         is_gone = _is_data_lost(broker_id, image.brokers[broker_id].node_id, observed)
         if not is_gone and not _is_away_too_long(broker_id, observed, now_ms, policy):
             continue
-        is_wanted = not image.brokers[broker_id].draining and not is_gone
+        is_drained = image.brokers[broker_id].draining and broker_id not in observed.restarting
+        is_wanted = not is_drained and not is_gone
         if alive >= _ALIVE_MIN or not is_wanted:
             yield RemoveLostBroker(broker_id)
 
@@ -390,7 +525,7 @@ def current_assignments(
     found = []
     of_internal = internal_replication(image.topics.values())
     alive = sum(state is BrokerState.ALIVE for state in states.values())
-    staying = alive + sum(state is BrokerState.AWAY for state in states.values())
+    staying = sum(state in STAYING for state in states.values())
     leaving = _followed_brokers(image)
     for topic in image.topics.values():
         wanted = of_internal if topic.internal else REPLICATION_AUTO
@@ -427,7 +562,7 @@ def plan_moves(
         for broker in image.brokers.values()
     ]
     # While a broker may be back at any moment, do not move replicas for balance.
-    balance = BrokerState.AWAY not in states.values()
+    balance = {BrokerState.AWAY, BrokerState.RESTARTING}.isdisjoint(states.values())
     return plan(current_assignments(image, observed, states), sites, balance=balance)
 
 
@@ -521,7 +656,7 @@ def _assignments(
 
 def _moves_leader_first(move: Move, states: Mapping[int, BrokerState]) -> bool:
     """Whether the leader drains and another replica should lead before replicas move."""
-    return states.get(move.current.brokers[0]) is BrokerState.DRAINING and any(
+    return states.get(move.current.brokers[0]) in (BrokerState.DRAINING, BrokerState.RESTARTING) and any(
         states.get(each) is BrokerState.ALIVE for each in move.current.brokers
     )
 

@@ -3,15 +3,18 @@
 Up to 30 nodes each has one. More would mostly be idle, and each node with a broker is one that cannot simply
 go. So a larger Ray cluster is served by 30, and by more once these are busy or full. Brokers never leave
 because they are not needed any more: that takes a drain.
+
+Ray's autoscaler never removes a node that runs a broker. In a worker group that the autoscaler resizes, only
+the group's minimum number of nodes therefore get brokers (:func:`eligible_nodes`).
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from math import ceil
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 USUAL_NODES: Final = 30
 """So many nodes get brokers before data or load ask for it."""
@@ -26,6 +29,18 @@ _LASTING_MIN: Final = 3
 _VOTERS: Final = 5
 
 
+_FALLBACK_NODES: Final = 3
+"""How many nodes get brokers if the autoscaler may remove every node. Three hold the default replication."""
+
+
+class WorkerGroup(NamedTuple):
+    """A group of nodes that Ray's autoscaler resizes."""
+
+    name: str
+    min_nodes: int
+    """The autoscaler keeps at least this many nodes, even if they are idle."""
+
+
 class Site(Protocol):
     """A node that can run brokers."""
 
@@ -37,6 +52,13 @@ class Site(Protocol):
     def is_transient(self) -> bool:
         """Whether it may be taken away at any time."""
 
+    @property
+    def group(self) -> WorkerGroup | None:
+        """The autoscaled group of the node, or None if no autoscaler manages the node."""
+
+
+S = TypeVar("S", bound=Site)
+
 
 @dataclass(frozen=True, slots=True)
 class Load:
@@ -47,6 +69,34 @@ class Load:
     """None: it has not said that yet."""
     busy: float = 0.0
     """Share of a core, over a minute."""
+
+
+def eligible_nodes(nodes: Iterable[S], occupied: Container[str] = (), *, at_least: int = 0) -> list[S]:
+    """Return the nodes that may run brokers, leaving out those that the autoscaler added for a while.
+
+    A node is eligible if no autoscaler manages it, if it already has a broker, or if it is needed to give its
+    worker group as many nodes with brokers as the group's minimum size. If all nodes belong to groups that
+    may shrink to zero, three of them are eligible, because the brokers have to run somewhere.
+
+    Args:
+        nodes: The live nodes.
+        occupied: The ids of the nodes that already have a broker.
+        at_least: Use nodes beyond their group's minimum if fewer than this many nodes are eligible.
+    """
+    sites = list(nodes)
+    if all(node.group is not None and not node.group.min_nodes for node in sites):
+        at_least = max(at_least, _FALLBACK_NODES)
+    chosen: set[str] = set()
+    spare = []
+    in_group: Counter[WorkerGroup | None] = Counter()
+    for node in sorted(sites, key=lambda node: (node.id not in occupied, node.is_transient, node.id)):
+        if node.group is None or node.id in occupied or in_group[node.group] < node.group.min_nodes:
+            in_group[node.group] += 1
+            chosen.add(node.id)
+        else:
+            spare.append(node.id)
+    chosen.update(spare[: max(at_least - len(chosen), 0)])
+    return [node for node in sites if node.id in chosen]
 
 
 def usual_brokers(nodes: Collection[Site], brokers_per_node: int, present: int = 0) -> int:

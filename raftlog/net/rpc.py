@@ -571,6 +571,8 @@ class BrokerStatusResponse(Struct, frozen=True):
     """The broker's explicitly configured settings, with possible secrets removed from addresses. The value is
     None if the broker does not report them.
     """
+    nodes_without_brokers: dict[str, list[str]] = {}
+    """Reason -> the shortened ids of the Ray nodes that have no broker, as the controller last reported."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+import msgspec
+
 from raftlog.net.rpc import BrokerRow, Request, Struct
 
 
@@ -158,6 +160,8 @@ class ReportRequest(Request[ReportResponse], frozen=True):
 
     known: bytes = b""
     """The digest from the broker's previous response."""
+    nodes_without_brokers: dict[str, list[str]] = msgspec.field(default_factory=dict)
+    """Reason -> the shortened ids of the Ray nodes that have no broker for that reason."""
 
     api = 24
     response = ReportResponse

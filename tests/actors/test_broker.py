@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import ray
 
-from raftlog.actors import broker, metadata_host
+from raftlog.actors import broker, broker_processes, metadata_host
 from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.broker.bootstrap import joining
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
@@ -76,7 +76,7 @@ def test_brokers_join_in_one_directory_one_after_another(
 
 def test_who_begins_before_the_nodes_are_there_begins_again(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = []
-    monkeypatch.setattr(metadata_host, "alive_nodes", lambda: looks.append(True) or {})
+    monkeypatch.setattr(broker_processes, "alive_nodes", lambda: looks.append(True) or {})
     monkeypatch.setattr(metadata_host, "running_brokers", lambda _: [])
     monkeypatch.setattr(metadata_host, "log_to_file", lambda *_: None)
 

@@ -64,6 +64,7 @@ def actors(monkeypatch: pytest.MonkeyPatch) -> dict[int, FakeBroker]:
     monkeypatch.setattr(ray, "kill", kill)
     monkeypatch.setattr(broker_processes, "alive_nodes", lambda: {NODE.node_id: NODE})
     monkeypatch.setattr(broker_processes, "draining_nodes", dict)
+    monkeypatch.setattr(broker_processes, "_workers_without_cpus", list)
     monkeypatch.setattr(broker_processes, "find_broker", lambda _, broker_id: there.get(broker_id))
     monkeypatch.setattr(broker_processes, "running_brokers", lambda _: sorted(there))
     monkeypatch.setattr(RayBrokerProcesses, "create_actor", make)

@@ -21,7 +21,7 @@ from raftlog.controller.balance import (
     plan,
 )
 
-ALIVE, AWAY, DRAINING, LOST = BrokerState
+ALIVE, AWAY, RESTARTING, DRAINING, LOST = BrokerState
 TOPIC = b"t" * 16
 
 

@@ -52,6 +52,8 @@ class ControllerRequests:
         self._broker = broker
         self._describe = describe
         self._asked_at: float | None = None
+        self.nodes_without_brokers: dict[str, list[str]] = {}
+        """The controller's latest explanation of why nodes have no broker, kept for ``raftlog status``."""
         self._free_bytes: int | None = None
         self._measuring: asyncio.Task[None] | None = None
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
@@ -86,6 +88,7 @@ class ControllerRequests:
         reply.ok(ImageResponse(image.applied_index, heard, voters, node.term, entries is not None), changes)
 
     def _get_report(self, request: ReportRequest, payload: memoryview, reply: Reply) -> None:
+        self.nodes_without_brokers = request.nodes_without_brokers
         self._asked_at = asyncio.get_running_loop().time()
         broker = self._broker
         if self._measuring is None or self._measuring.done():

@@ -537,6 +537,7 @@ class RequestDispatcher:
             storage_fault="" if fault is None else f"{type(fault).__name__}: {fault}",
             disk_wait_ms=int(disk_wait_s(broker) * 1000),
             controller_silent_s=self._controller.silent_s,
+            nodes_without_brokers=self._controller.nodes_without_brokers,
         )
 
     async def _reply_with_everything(self, reply: Reply) -> None:

@@ -245,6 +245,8 @@ class ClusterDescription(Description, frozen=True):
     """Seconds since the controller last contacted any broker, or None if no broker reports this. The
     controller runs in the metadata actor, and normally polls the brokers every few seconds.
     """
+    nodes_without_brokers: dict[str, list[str]] = {}
+    """Reason -> the Ray nodes that have no broker for that reason, by their ids cut to 12 characters."""
 
     _first_fields = 5
 
@@ -299,6 +301,13 @@ def controller_silent_s(statuses: Sequence[BrokerStatusResponse]) -> int | None:
     this.
     """
     return min((each.controller_silent_s for each in statuses if each.controller_silent_s >= 0), default=None)
+
+
+def nodes_without_brokers(statuses: Sequence[BrokerStatusResponse]) -> dict[str, list[str]]:
+    """Return why nodes have no broker, according to the broker that the controller contacted last."""
+    informed = [each for each in statuses if each.controller_silent_s >= 0]
+    newest = min(informed, key=lambda each: each.controller_silent_s, default=None)
+    return {} if newest is None else newest.nodes_without_brokers
 
 
 def _describe_partition(

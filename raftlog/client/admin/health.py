@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final, Literal, TypeAlias
@@ -61,7 +62,8 @@ class Problem(Description, frozen=True):
 
     kind: str
     """The category of the problem: "metadata", "power", "damaged", "unwritable", "disk", "missing", "room",
-    "lost", "drain", "behind", "controller", "certificate", "archive", "lag", "queue" or "dead".
+    "lost", "drain", "behind", "placement",
+    "controller", "certificate", "archive", "lag", "queue" or "dead".
     """
     severity: Severity
     """The severity is "failing" if something cannot be written or changed. It is "attention" if everything
@@ -120,6 +122,7 @@ def judge(
         *_lost(cluster),
         *_drains(cluster, topics),
         *_behind(every, cluster),
+        *_single_node_risks(cluster, every),
         *certificates(cluster),
         *archive_problems(cluster),
         *_lags(groups, lag_max, cluster.name),
@@ -531,7 +534,38 @@ def _drains(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> 
             "drain",
             "attention",
             f"{_brokers(sorted(stuck))} cannot be drained, because no other broker can take the replicas",
-            f"add a node, or cancel the drain with {undo}",
+            f"add a node, or cancel the drain with {undo}; do nothing if the node is only restarting",
+        )
+
+
+def _single_node_risks(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> Iterator[Problem]:
+    """Report Raft groups that would lose their majority if a single node failed.
+
+    Partitions with fewer than three replicas are left out, as they are not meant to survive a failure.
+    A Ray cluster of one node is not reported either, because that is how people develop and test.
+    """
+    node_of = {broker.id: broker.node_id for broker in cluster.brokers}
+    if len(set(node_of.values())) < 2 and not cluster.nodes_without_brokers:
+        return
+    groups = {} if cluster.metadata is None else {"the metadata": cluster.metadata.replicas}
+    for topic in topics:
+        replicated = (each for each in topic.partitions if len(each.replicas) >= 3)
+        groups |= {f"{topic.name}[{each.index}]": each.replicas for each in replicated}
+    at_risk: dict[str, None] = {}
+    nodes: set[str] = set()
+    for name, voters in groups.items():
+        for node, votes in Counter(node_of[each] for each in voters if each in node_of).items():
+            if 2 * votes >= len(voters):
+                at_risk[name] = None
+                nodes.add(node)
+    if at_risk:
+        brokers = _brokers([each for each in node_of if node_of[each] in nodes])
+        which = f"the node of {brokers}" if len(nodes) == 1 else f"any one of the nodes of {brokers}"
+        yield Problem(
+            "placement",
+            "attention",
+            f"losing {which} would leave {_listed(at_risk)} without a majority",
+            "run brokers on at least three nodes; raftlog then spreads the replicas by itself",
         )
 
 

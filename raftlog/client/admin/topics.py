@@ -23,6 +23,7 @@ from raftlog.client.admin.descriptions import (
     describe_metadata,
     describe_partitions,
     describe_topics,
+    nodes_without_brokers,
 )
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.cluster.arguments import is_offset
@@ -492,6 +493,7 @@ class TopicMethods(ClusterMethods):
             describe_metadata(statuses),
             describe_topics([row for row in rows if row.internal], statuses),
             controller_silent_s(statuses),
+            nodes_without_brokers(statuses),
         )
         return cluster, describe_topics([row for row in rows if not row.internal], statuses)
 

@@ -309,3 +309,13 @@ def test_what_a_loss_of_all_disks_would_cost() -> None:
 def test_a_start_knows_whether_others_reach_the_port_for_kafka_clients(host, is_open) -> None:
     settings = {} if host is None else {"kafka_host": host}
     assert is_open_to_others(cluster(b1={"settings": settings})) is is_open
+
+
+def test_a_node_whose_loss_would_cost_a_majority_is_reported() -> None:
+    health = judge(cluster(b2={"node_id": "node1"}), [topic()])
+    assert (health.state, kinds(health)) == ("attention", ["placement"])
+    assert "losing the node of brokers 1, 2 would leave the metadata, orders[0] without" in str(health)
+    one_node = cluster(b1={"node_id": "node0"}, b2={"node_id": "node0"})
+    assert judge(one_node, [topic()]).state == "well"
+    with_others = msgspec.structs.replace(one_node, nodes_without_brokers={"autoscaled": ["node9"]})
+    assert kinds(judge(with_others, [topic()])) == ["placement"]

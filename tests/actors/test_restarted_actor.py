@@ -1,0 +1,127 @@
+"""A metadata actor that Ray has restarted only adopts or recovers. The nodes' tasks run here, without Ray."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from raftlog.actors import broker, broker_processes, launch, metadata_host
+from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses, RayNode
+from raftlog.actors.cluster_plan import MajorityLost
+from raftlog.broker.bootstrap.founding import FoundingPlan, found
+from raftlog.errors import DataDirError, DataNotFound, ForeignDataDir
+from raftlog.storage.real_disk import RealDisk
+
+NODE = RayNode("n", "192.0.2.1", "")
+
+
+@pytest.fixture(autouse=True)
+def one_node(monkeypatch, tmp_path):
+    monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
+    monkeypatch.setattr(broker.ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "n"))
+    monkeypatch.setattr(broker_processes, "alive_nodes", lambda: {"n": NODE})
+    monkeypatch.setattr(metadata_host, "running_brokers", lambda _: [])
+    monkeypatch.setattr(metadata_host, "log_to_file", lambda *_: None)
+    monkeypatch.setattr(metadata_host, "_was_restarted", lambda: True)
+
+
+async def give_identity(folder, plan, broker_id):
+    disk = RealDisk(folder)
+    try:
+        return await found(disk, plan, broker_id)
+    finally:
+        await disk.close()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"new_id": "id"}, {"take_over": True}, {"cut": 1}, {"moves_archive": True}, {"ephemeral": True}],
+    ids=str,
+)
+def test_a_restarted_actor_does_not_bootstrap_on_an_empty_disk(options, tmp_path):
+    (tmp_path / "archive").mkdir()
+    config = {"archive": (tmp_path / "archive").as_uri()}
+    spec = ClusterSpec("c", 1, str(tmp_path / "data"), config=config, **options)
+
+    async def start():
+        with pytest.raises(DataNotFound, match="no node of the Ray cluster has the data") as caught:
+            await metadata_host.ClusterHost(spec).bootstrap()
+        assert caught.value.details["only_recovers"]
+
+    asyncio.run(start())
+    assert not (tmp_path / "data").exists()
+    assert not list((tmp_path / "archive").iterdir())
+
+
+def test_a_restarted_actor_does_not_set_aside_the_first_disk_that_returns(tmp_path, monkeypatch):
+    async def newest_readable_cut(*_):
+        return SimpleNamespace(tails=["tail"], time="noon")
+
+    monkeypatch.setattr(metadata_host, "newest_readable_cut", newest_readable_cut)
+    spec = ClusterSpec(
+        "c", None, str(tmp_path / "data"), config={"archive": tmp_path.as_uri()}, take_over=True
+    )
+
+    async def start():
+        await give_identity(tmp_path / "data" / "broker-0", FoundingPlan.new("c", range(3)), 0)
+        with pytest.raises(DataDirError, match="there is no majority"):
+            await metadata_host.ClusterHost(spec).bootstrap()
+
+    asyncio.run(start())
+    assert [each.name for each in (tmp_path / "data").iterdir()] == ["broker-0"]
+
+
+def test_only_a_start_with_new_intentions_replaces_an_actor_that_waits_for_its_nodes():
+    waiting = ClusterSpec("c", None, "/data", config={"archive": "s3://a"}, asked_by="first")
+    again = msgspec.structs.replace(waiting, asked_by="second")
+
+    def replaces(error=MajorityLost, **changes):
+        return launch._asks_for_more(msgspec.structs.replace(again, **changes), waiting, "/usual", error())
+
+    assert not replaces()
+    assert not replaces(DataNotFound, config={})
+    assert replaces(DataNotFound), "the user may restore from the archive"
+    assert all(replaces(**each) for each in ({"take_over": True}, {"new_id": "id"}, {"data_dir": "/other"}))
+
+
+def test_a_new_broker_is_not_deleted_in_favour_of_another_clusters_folder(tmp_path):
+    async def join():
+        await give_identity(tmp_path / "broker-1", FoundingPlan.new("c", range(3)), 1)
+        identity = await give_identity(tmp_path / "joining", FoundingPlan.new("c", range(3)), 1)
+        await broker._name_folder(tmp_path / "joining", identity)
+
+    with pytest.raises(ForeignDataDir, match="move that folder away"):
+        asyncio.run(join())
+    assert (tmp_path / "joining").exists()
+
+
+@pytest.mark.parametrize("is_predecessor", [True, False])
+def test_a_node_with_another_clusters_data_gets_a_broker_only_after_a_take_over(
+    is_predecessor, tmp_path, monkeypatch
+):
+    async def set_aside(self, _, cluster_id):
+        await asyncio.to_thread(broker.set_aside._function, self.spec.data_dir, cluster_id)
+
+    monkeypatch.setattr(RayBrokerProcesses, "set_aside", set_aside)
+    monkeypatch.setattr(broker_processes, "draining_nodes", dict)
+    monkeypatch.setattr(broker_processes, "_workers_without_cpus", list)
+    monkeypatch.setattr(broker_processes, "_PROBE_RETRY_S", 0.0)
+    old = FoundingPlan.new("c", range(3))
+
+    async def observe():
+        await give_identity(tmp_path / "broker-1", old, 1)
+        probed = asyncio.Event()
+        processes = RayBrokerProcesses(ClusterSpec("c", None, str(tmp_path)), probed.set)
+        processes.plan = FoundingPlan.new("c", range(3))
+        processes.predecessor = old.cluster_id if is_predecessor else ""
+        await processes.observe()
+        await probed.wait()
+        return await processes.observe()
+
+    observed = asyncio.run(observe())
+    assert ("n" in observed.nodes) is is_predecessor
+    assert (tmp_path / "broker-1").exists() is not is_predecessor
+    assert ("data of another cluster" in observed.unusable.get("n", "")) is not is_predecessor

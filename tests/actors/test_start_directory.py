@@ -1,0 +1,88 @@
+"""``start`` never silently puts data in the wrong place."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftlog.actors import launch, start_directory
+from raftlog.actors.broker import NodeProbe
+from raftlog.actors.broker_processes import ClusterSpec, RayNode
+from raftlog.actors.cluster_plan import plan_cluster
+from raftlog.actors.data_dirs import Known, KnownDataDir, State, check_location, check_named
+from raftlog.actors.origin import Origin
+from raftlog.actors.start_directory import choose_directory
+from raftlog.client.cluster.start_options import StartOptions
+from raftlog.environment import Environment
+from raftlog.errors import AlreadyRunning, ConfigError, DataNotFound
+
+
+def chosen(environment=None, **options):
+    return choose_directory(StartOptions(**options), environment or Environment())
+
+
+def test_a_relative_directory_is_anchored_where_the_caller_is(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert chosen(data_dir="data").data_dir == str(tmp_path / "data")
+    assert chosen(Environment.read({"RAFTLOG_DATA_DIR": "data"})).data_dir == str(tmp_path / "data")
+    assert [chosen(data_dir=each).data_dir for each in ("~/data", "$DISK/data")] == ["~/data", "$DISK/data"]
+
+
+def test_a_ray_client_uses_the_folders_of_the_head(monkeypatch):
+    task = SimpleNamespace(
+        options=lambda **_: SimpleNamespace(remote=lambda _: ("", "/head/data", "/scratch"))
+    )
+    monkeypatch.setattr(start_directory.ray.util.client.ray, "is_connected", lambda: True)
+    monkeypatch.setattr(start_directory.ray, "remote", lambda _: task)
+    monkeypatch.setattr(start_directory.ray, "get", lambda result: result)
+    assert chosen() == ("/head/data", "/head/data", True)
+    assert chosen(ephemeral=True).data_dir.startswith("/scratch/")
+    with pytest.raises(ConfigError, match="must be an absolute path"):
+        chosen(data_dir="data")
+
+
+@pytest.mark.parametrize(
+    ("data_dir", "reason"),
+    [
+        ("$NOT_SET/data", "which is not set on the node"),
+        ("/data/${NOT_SET}", "which is not set on the node"),
+        ("data", "must be an absolute path"),
+        ("/ray/session_1/runtime_resources/working_dir_files/_ray_pkg_1/data", "which Ray deletes"),
+    ],
+)
+def test_no_cluster_is_bootstrapped_in_a_directory_that_will_not_last(data_dir, reason):
+    probe = NodeProbe("n", "", {}, unsafe=check_location(data_dir))
+    with pytest.raises(ConfigError, match=reason):
+        plan_cluster(
+            ClusterSpec("c", 1, data_dir), {"n": RayNode("n", "", "")}, [probe], {}, has_archive=False
+        )
+
+
+@pytest.mark.parametrize(("before", "now"), [("$DISK/data", "$DISK/data"), ("data", "/project/data")])
+def test_a_data_dir_that_used_to_mean_another_directory_is_rejected(before, now):
+    known = [Known(KnownDataDir("c", "id", before, "/old/data", "/", 1), State.ASTRAY, is_asked=False)]
+    with pytest.raises(DataNotFound, match="/old/data"):
+        check_named("c", known, now)
+    check_named("c", known, "/project/other")
+
+
+def test_a_start_that_names_durable_storage_does_not_join_an_ephemeral_cluster(monkeypatch, tmp_path, caplog):
+    running = ClusterSpec("default", None, "/scratch", ephemeral=True, asked_by="another team")
+    monkeypatch.delenv("RAFTLOG_DATA_DIR", raising=False)
+    monkeypatch.setattr(launch.ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(launch, "_origins", {})
+    monkeypatch.setattr(launch, "_run", lambda *_: ("bootstrap", running, Origin("founded", "/scratch")))
+    for options in (StartOptions(data_dir=tmp_path), StartOptions(archive=tmp_path.as_uri())):
+        with pytest.raises(AlreadyRunning, match="is ephemeral"):
+            launch.start(options)
+    assert launch.start(StartOptions()) == "bootstrap"
+    assert "its data is deleted when it stops" in caplog.text
+
+
+def test_variables_of_the_job_that_brokers_would_keep_are_named_without_their_values(monkeypatch, caplog):
+    context = SimpleNamespace(runtime_env={"env_vars": {"TOKEN": "secret", "RAY_worker_niceness": "0"}})
+    monkeypatch.setattr(launch.ray, "get_runtime_context", lambda: context)
+    launch._warn_of_job_environment("c")
+    assert "(TOKEN)" in caplog.text
+    assert "secret" not in caplog.text
