@@ -33,6 +33,8 @@ def _life(*steps: str, count: int = 2, **settings: Any) -> LifeProfile:
 
 
 _SMALLER: Final = _life("scale down", brokers=4, latency=0.001, sync_seconds=0.02)
+_ROLLING: Final = _life("rolling restart", brokers=4, count=1)
+_RETURNING: Final = _life("drain and return", count=1)
 _RESTARTS: Final = _life("power cut of all", "stop and start", count=4, trouble=1.0)
 _MADE_AGAIN: Final = _life("make a topic again", count=4, trouble=0.7, latency=0.001, sync_seconds=0.02)
 _MORE_PARTITIONS: Final = _life("add partitions", brokers=1, count=3)
@@ -44,6 +46,20 @@ _DAMAGED: Final = _life("restore from a damaged archive", brokers=1, count=1, ha
 _SHORT: Final = _life("short runs", brokers=1, count=1, has_archive=True)
 
 LIFE: Final = (
+    _bug(
+        "a node that restarts is taken for one that leaves",
+        "controller.reconcile",
+        "yield DrainBroker(broker.broker_id, node.is_restarting)",
+        "yield DrainBroker(broker.broker_id)",
+        _ROLLING,
+    ),
+    _bug(
+        "a drained node that returns gets a second broker",
+        "controller.reconcile",
+        " and broker_id not in returned",
+        "",
+        _RETURNING,
+    ),
     _bug(
         "a start asks for a majority of the founders",
         "actors.cluster_plan",

@@ -45,6 +45,10 @@ class Reassignments:
         self._governing: dict[str, asyncio.Task[None]] = {}
         self._controllers: dict[str, Controller] = {}
         self._draining: asyncio.Task[None] | None = None
+        self.nodes: dict[int, Node] = {}
+        """Broker id -> its node, while that node is draining or is starting the broker."""
+        self.joins: set[str] = set()
+        """The nodes on which a controller wanted a new broker to join."""
 
     @property
     def image(self) -> MetadataState | None:
@@ -97,16 +101,23 @@ class Reassignments:
     # The controller's interface to processes. Here the nemesis starts brokers, as its faults allow.
 
     async def observe(self) -> ObservedProcesses:
-        """Every broker has a node of its own, which is down while the broker is."""
-        names = {broker_name(broker_id): broker_id for broker_id in self.cluster.brokers}
-        nodes = {name: Node(name, disks=frozenset({broker_id})) for name, broker_id in names.items()}
-        return ObservedProcesses(nodes, frozenset(names.values()), frozenset(self._lost))
+        """Give each broker a node of its own, which is down while the broker is, unless ``nodes`` has it."""
+        nodes = {broker_id: self.node_of(broker_id) for broker_id in self.cluster.brokers} | self.nodes
+        running = frozenset(self.cluster.brokers)
+        starting = frozenset(each for each, node in self.nodes.items() if not node.draining) - running
+        by_id = {node.id: node for node in nodes.values()}
+        return ObservedProcesses(by_id, running | starting, frozenset(self._lost), starting=starting)
+
+    def node_of(self, broker_id: int) -> Node:
+        """Return the broker's node as it is in normal operation."""
+        return Node(self.cluster.node_id(broker_id), disks=frozenset({broker_id}))
 
     async def start(self, action: StartBroker) -> None:
         """Never needed: each broker is down only together with its node."""
 
     async def join(self, action: JoinBroker) -> None:
-        """Does nothing: the nemesis decides when a broker joins."""
+        """Only record the request. The nemesis decides when a broker joins."""
+        self.joins.add(action.node_id)
 
     # -- interference ----------------------------------------------------------------------------------------
 
@@ -198,9 +209,13 @@ class Reassignments:
         if self.drained:
             self.drain(self.drained, False)
             return False
+        return not self._lost and self.is_settled()
+
+    def is_settled(self) -> bool:
+        """Return whether the controller has nothing to do, and all replicas run where they are assigned."""
         controller = self._controllers.get(CONTROLLER)
         image = self.image
-        if self._lost or image is None or controller is None or controller.settled_since is None:
+        if image is None or controller is None or controller.settled_since is None:
             return False
         if controller.seen != image.applied_index:
             return False

@@ -100,6 +100,7 @@ class SimCluster:
         """Checks all invariants after every event."""
         self.work_seconds = work_seconds
         self.level = 0
+        self._node_ids: dict[int, str] = {}
         self.zones: dict[int, str] = {}
         self.transient: set[int] = set()
         self.store = SimStore(random.Random(f"{seed}/store"), partial(self.loop.wall_ms, "store"))
@@ -139,6 +140,15 @@ class SimCluster:
         for broker_id, broker in self.brokers.items():
             self.run(broker.ready(), node=broker_name(broker_id))
 
+    def node_id(self, broker_id: int) -> str:
+        """Return the id of the broker's Ray node."""
+        return self._node_ids.get(broker_id, broker_name(broker_id))
+
+    def renew_node(self, broker_id: int) -> str:
+        """Give the broker's node a new id, as Ray does when a node restarts, and return that id."""
+        self._node_ids[broker_id] = f"{self.node_id(broker_id)}+"
+        return self._node_ids[broker_id]
+
     def start_broker(self, broker_id: int) -> None:
         """Start a broker on its disk and wait until it listens.
 
@@ -159,7 +169,13 @@ class SimCluster:
             self.runtime(name, name),
             self.disks[broker_id],
             config=self.config,
-            place=BrokerPlace(name, PORT, name, self.zones.get(broker_id, ""), broker_id in self.transient),
+            place=BrokerPlace(
+                name,
+                PORT,
+                self.node_id(broker_id),
+                self.zones.get(broker_id, ""),
+                broker_id in self.transient,
+            ),
             storage=self.storage,
             broker_class=_of_release(self._broker_class, self.level),
         )

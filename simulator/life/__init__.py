@@ -6,6 +6,7 @@ and a start; a deletion and a creation; a loss, a restore and the next records. 
 
 - ``site``: the cluster of the day, and how it is stopped, started and restored, as the product decides;
 - ``steps``, ``archive_steps`` and ``restores``: what an operator does, as the manual says;
+- ``maintenance``: what platforms do to nodes: SIGTERM, drains, and returning one at a time;
 - ``trouble``: the faults meanwhile;
 - ``programs``: the clients; ``ledger``: what they were told, and what must therefore be there;
 - ``archive_watch``: the archive from outside.

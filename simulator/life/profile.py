@@ -15,6 +15,9 @@ STEPS: Final = {
     "make a topic again": 1.5,
     "add partitions": 1.0,
     "upgrade": 2.0,
+    "rolling restart": 1.0,
+    "drain and return": 1.0,
+    "return one at a time": 1.0,
 }
 """Every step, and how often it is taken relative to the others while it is possible."""
 ARCHIVE_STEPS: Final = {

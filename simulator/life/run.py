@@ -9,6 +9,7 @@ from typing import Final
 
 from simulator.haste import UPKEEP, hurried
 from simulator.life.archive_steps import ArchiveSteps
+from simulator.life.maintenance import Maintenance
 from simulator.life.profile import LifeProfile
 from simulator.life.programs import Programs
 from simulator.life.restores import Restores
@@ -39,6 +40,7 @@ class Life:
         self._programs = Programs(self.site, random.Random(f"programs {seed}"))
         self._trouble = Trouble(self.site, self._programs)
         self._steps = Steps(self.site, self._programs, self._trouble)
+        self._maintenance = Maintenance(self.site, self._programs)
         self._archive_steps = ArchiveSteps(self.site, self._programs, self._trouble)
         self._restores = Restores(self.site, self._programs, self._trouble)
 
@@ -76,6 +78,7 @@ class Life:
         rng = site.random = random.Random(f"step {self._seed}/{number}")
         site.run_for(rng.uniform(0.0, _GAP_S_MAX))
         possible = self._steps.possible() | self._archive_steps.possible() | self._restores.possible()
+        possible |= self._maintenance.possible()
         names = [name for name in possible if name in weights]
         if not names:
             return

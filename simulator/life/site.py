@@ -102,7 +102,7 @@ class Site:
     def _take_charge(self) -> None:
         """Give the present cluster a controller, and watch its archive."""
         self._lost = set()
-        policy = Policy(replace_after_ms=self.profile.replace_after_ms, brokers=0)
+        policy = Policy(replace_after_ms=self.profile.replace_after_ms)
         self.controllers = Reassignments(self.cluster, policy, self._lost)
         self.cluster.store.on_remove = self._removed
         self._broken = ""
@@ -291,7 +291,7 @@ class Site:
         back = [each for each in sorted(self.away) if self.random.random() < 0.2]
         cluster.disks |= {each: self.away[each] for each in back}
         try:
-            plan = self._plan()
+            plan = self.plan(cluster.disks)
             claim = self._claim(plan.log, moves=moves, take_over=take_over)
         except RaftlogError as error:
             raise Violation(f"start refused: all disks are there, and: {error}") from error
@@ -314,15 +314,19 @@ class Site:
         running = self.cluster.brokers
         return [each for each in brokers if each not in running or not running[each].access.is_current]
 
-    def _plan(self) -> ClusterPlan:
+    def plan(self, brokers: Collection[int], *, may_bootstrap: bool = True) -> ClusterPlan:
+        """Return how the product would start the cluster if only these brokers' nodes were up."""
         nodes, probes, logs = {}, [], {}
-        for broker_id, disk in self.cluster.disks.items():
+        for broker_id in brokers:
+            disk = self.cluster.disks[broker_id]
             node = broker_name(broker_id)
             identity, logs[broker_id] = self.cluster.run(_read(disk))
             nodes[node] = RayNode(node, node, "")
             probes.append(NodeProbe(node, "", {broker_id: identity}))
         spec = ClusterSpec(self.cluster.plan.cluster_name, None, "data")
-        return plan_cluster(spec, nodes, probes, logs, has_archive=self.profile.has_archive)
+        return plan_cluster(
+            spec, nodes, probes, logs, has_archive=self.profile.has_archive, may_bootstrap=may_bootstrap
+        )
 
     def _claim(self, log: MetadataLog | None, *, moves: bool, take_over: bool) -> Claim:
         cluster = self.cluster
