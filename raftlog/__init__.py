@@ -210,15 +210,17 @@ def start(
         name: the cluster's name.
         brokers: the number of brokers. By default there is one on every node of the Ray cluster, including
             nodes that are added later, up to 30. More brokers join when the amount of data or the load
-            requires it.
+            requires it. In a worker group that Ray's autoscaler resizes, only the group's minimum number of
+            nodes get brokers.
         data_dir: the directory in which brokers keep their data on every node (each node expands ``~`` and
             ``$VARIABLES`` itself). Defaults to the environment variable RAFTLOG_DATA_DIR, then to the
-            directory that this cluster used last, then to the user's data folder.
+            directory that this cluster used last, then to the user's data folder. A relative path starts at
+            the caller's current directory, which must not be the ``working_dir`` of a Ray job.
         ephemeral: keep the data in a temporary folder, which is removed with the cluster.
         brokers_per_node: the number of brokers on each node. Use more than 1 on nodes with many cores.
         replace_after: how many seconds a broker may be down before its replicas are copied to other brokers.
-            The time starts when Ray declares the node dead, about 15 s after it died. The replicas of a
-            drained node are copied immediately.
+            The time starts when Ray declares the node dead, about 15 s after it died. The replicas of a spot
+            node that is preempted, and of a broker that you drain, are copied immediately.
         config: settings of the brokers (``raftlog.config.BrokerConfig``).
         new: start an empty cluster, and fail if a cluster with this name is running or has data.
         kafka_port: also accept Kafka clients, on this port of each node (0 picks a free port).
