@@ -575,9 +575,9 @@ def test_what_nobody_can_do_is_refused(world: QueueWorld) -> None:
                     await queue.status(missing)
             (task,) = await queue.take(1)
             for delay in (-1, float("nan"), float("inf"), 1e300, "soon", True):
-                with pytest.raises(ConfigError, match="delay must be|delay="):
+                with pytest.raises(ConfigError, match=r"delay must be|delay="):
                     await queue.put(b"x", delay=delay)  # type: ignore[arg-type]
-                with pytest.raises(ConfigError, match="delay must be|delay="):
+                with pytest.raises(ConfigError, match=r"delay must be|delay="):
                     task.retry(delay)  # type: ignore[arg-type]
             task.release()
             with pytest.raises(RequestTimeout, match="has not ended"):

@@ -172,7 +172,7 @@ def test_a_run_has_only_its_own_results_and_each_once(world) -> None:
 
 @pytest.mark.parametrize("retention_ms", [0, 59_999, 1e9, True, 2**63])
 def test_what_is_no_retention(world, retention_ms) -> None:
-    with pytest.raises(ConfigError, match="retention_ms must be|retention_ms="):
+    with pytest.raises(ConfigError, match=r"retention_ms must be|retention_ms="):
         program(world, "any", retention_ms=retention_ms)
 
 
