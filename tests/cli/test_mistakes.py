@@ -128,7 +128,7 @@ def test_no_workers(cluster, caplog):
     cluster.log.create_topic("idle")
     with pytest.raises(ConfigError, match="workers must be a positive integer, got '3'"):
         cluster.log.process("idle", None, "idlers", print, workers="3")
-    with pytest.raises(ConfigError, match="group=None"):
+    with pytest.raises(ConfigError, match="group must be a non-empty string, got None"):
         cluster.log.process("idle", None, None, print)
     cluster.log.process("idle", None, "idlers", print, workers=0).stop()
     assert "workers=0 is below 1; running one worker" in caplog.text
@@ -174,7 +174,7 @@ def test_arguments_of_start_are_checked_before_ray_is_asked(caplog):
 
 def test_slips_with_runs_and_tables(cluster, caplog):
     log = cluster.log
-    with pytest.raises(ConfigError, match="serde='json'"):
+    with pytest.raises(ConfigError, match=r"serde must have .*, got 'json'"):
         log.run("nightly", "json")
     with log.run("nightly") as nightly:
         nightly.step("report", int)
