@@ -1,15 +1,19 @@
-"""raftlog on Ray: actors that host brokers, the controller and workers.
+"""Runs raftlog on Ray, in actors that host the brokers, the controller and the workers.
 
-The actors are thin: the rest of the package does the work and runs without Ray. Only this package and
-``raftlog.data`` import ray.
+The actors are thin wrappers: the rest of raftlog does the work, and runs without Ray. Only this package,
+``raftlog.data`` and ``raftlog.serve`` import ray.
 
-Begin with ``launch.py``, which implements ``raftlog.start``, ``connect`` and ``shutdown``. ``metadata.py`` is
-the named actor, which founds or recovers a cluster and runs its controller in ``metadata_host.py``, with
-``broker_processes.py`` to start brokers. ``broker.py`` hosts one broker. ``data_dirs.py`` records on each
-node where clusters have their data. ``promises.py`` implements ``delivery.ref``, ``processors.py`` the
-workers of ``log.process``. ``options.py`` defines where actors run and what they reserve. ``metrics.py`` and
-``logs.py`` pass metrics and log lines to Ray.
+Start reading at ``launch.py``, which implements ``raftlog.start``, ``connect`` and ``shutdown``.
+``metadata.py`` defines the named metadata actor. Its logic is in ``metadata_host.py``, which bootstraps or
+recovers a cluster and runs the controller, using ``broker_processes.py`` to start brokers. ``broker.py``
+hosts one broker. ``data_dirs.py`` records on each node where clusters keep their data. ``promises.py``
+implements ``delivery.ref``, and ``processors.py`` implements the workers of ``log.process``. ``options.py``
+defines where actors run and which resources they reserve. ``metrics.py`` and ``logs.py`` pass metrics and log
+lines to Ray.
 
-Ray names, places and supervises processes, and gives users futures. Records pass through it only for clients
-that use ``transport="actor"`` (``tunnels.py``).
+Ray names, places and supervises processes, and gives users futures. Records pass through Ray only for clients
+that use ``transport="actor"`` (see ``tunnels.py``).
+
+Three terms come from the storage layers. A *cut* is a snapshot of the whole cluster in the archive, a *tail*
+is an archived log segment, and the *journal* is a broker's write-ahead log (WAL).
 """

@@ -1,7 +1,7 @@
-"""The Ray actor that hosts one broker.
+"""The Ray actor that hosts one broker, and the Ray tasks that prepare a node's data directory.
 
 The broker's server runs on the actor's event loop, and peers and clients connect to it through sockets. The
-metadata actor calls the actor's methods, and so do clients that can reach no port.
+actor's methods are called by the metadata actor, and by clients that cannot reach the broker's port.
 """
 
 from __future__ import annotations
@@ -56,23 +56,23 @@ from raftlog.version import software_version
 logger = logging.getLogger("raftlog.actors")
 
 _SWITCH_INTERVAL_S: Final = 0.0002
-"""Thread switch interval of a broker. With Python's default of 5 ms the event loop would wait for the thread
-that has synced."""
+"""The interpreter's thread switch interval in a broker process. With Python's default of 5 ms, handing the
+GIL between the event loop and the thread that syncs the disk would delay every sync."""
 
 
 class BrokerLaunch(msgspec.Struct, frozen=True):
-    """The arguments of a broker actor.
+    """The constructor arguments of a broker actor.
 
     Args:
-        cluster: name of the cluster.
-        broker_id: id of the broker.
-        data_dir: the cluster's data directory on the node. The broker's own folder is in it.
-        host: the node's address, to which the server binds and where others reach it.
-        plan: with which the cluster was founded.
-        zone: availability zone of the node, empty if unknown.
-        config: settings of the broker.
-        ephemeral: whether the data are deleted with the cluster.
-        is_transient: whether the node may be taken away at any time.
+        cluster: The name of the cluster.
+        broker_id: The id of the broker.
+        data_dir: The cluster's data directory on the node. The broker uses a subfolder of it.
+        host: The node's address. The server binds to it, and peers and clients connect to it.
+        plan: The plan with which the cluster was bootstrapped.
+        zone: The node's availability zone, or empty if it is unknown.
+        config: The broker's settings.
+        ephemeral: True if the data is deleted when the cluster stops.
+        is_transient: True if the node may be reclaimed at any time, like a spot instance.
     """
 
     cluster: str
@@ -87,7 +87,7 @@ class BrokerLaunch(msgspec.Struct, frozen=True):
 
 
 class BrokerInfo(msgspec.Struct, frozen=True):
-    """Id, address, node and process of a running broker."""
+    """The id, address, node and process id of a running broker."""
 
     broker_id: int
     address: Address
@@ -96,32 +96,38 @@ class BrokerInfo(msgspec.Struct, frozen=True):
 
 
 class NodeProbe(msgspec.Struct, frozen=True):
-    """What a node reports before brokers are placed on it."""
+    """The result of inspecting a node and its data directory before brokers are placed on it."""
 
     node_id: str
     version: str
     identities: dict[int, Identity]
-    """Broker id -> identity that was found in the data directory."""
+    """The identity files found in the data directory, by broker id."""
     damaged: tuple[str, ...] = ()
-    """Folders of brokers whose identity cannot be read."""
+    """The paths of broker folders whose identity file is damaged."""
     known: tuple[Known, ...] = ()
-    """Recorded data directories of clusters with this name."""
+    """The data directories that this node has recorded for clusters with the same name."""
     unsafe: str = ""
-    """Why no new data may be put into the data directory on this node, or empty if the directory is safe."""
+    """The reason why new data must not be stored in the data directory on this node, or empty if the
+    directory is safe.
+    """
 
 
 def broker_folder(data_dir: str, broker_id: int) -> Path:
-    """The folder of a broker's data in the cluster's data directory."""
+    """Return the path of a broker's folder inside the cluster's data directory."""
     return resolve_data_dir(data_dir) / f"broker-{broker_id}"
 
 
 async def _identities(folders: list[Path]) -> tuple[dict[int, Identity], tuple[str, ...]]:
-    """Broker id -> identity, for the folders that have one; and the folders with a damaged identity."""
+    """Read the identity files in these broker folders.
+
+    Returns:
+        The identities by broker id, and the paths of the folders whose identity file is damaged.
+    """
     found_here: dict[int, Identity] = {}
     damaged = []
     for folder in folders:
         if not folder.name.removeprefix("broker-").isdecimal():
-            continue  # renamed by somebody, so it is ignored
+            continue  # ignore folders that were renamed, such as "broker-1.old"
         disk = RealDisk(folder)
         try:
             identity = await find_identity(disk)
@@ -137,8 +143,9 @@ async def _identities(folders: list[Path]) -> tuple[dict[int, Identity], tuple[s
 
 
 def probe_here(data_dir: str, cluster: str) -> NodeProbe:
-    """This node's version of raftlog, the brokers whose data it has, and the recorded data directories of the
-    cluster."""
+    """Inspect this node: report its raftlog version, the brokers whose data it holds, and the data
+    directories that it has recorded for the cluster.
+    """
     folders = sorted(resolve_data_dir(data_dir).glob("broker-*"))
     node_id = ray.get_runtime_context().get_node_id()
     identities, damaged = asyncio.run(_identities(folders))
@@ -147,13 +154,15 @@ def probe_here(data_dir: str, cluster: str) -> NodeProbe:
 
 
 probe_node: Final = ray.remote(probe_here)
-"""Runs on a node."""
+"""The Ray task that runs :func:`probe_here` on a given node."""
 
 
 @ray.remote
 def set_aside(data_dir: str, cluster_id: str) -> list[str]:
-    """Runs on a node: renames the directories that a cluster has left, so that another one can begin. Returns
-    their new paths."""
+    """Rename an old cluster's broker folders, so that a new cluster can use the data directory.
+
+    This Ray task runs on the node that holds the data, and returns the new paths of the folders.
+    """
     renamed = []
     folders = sorted(resolve_data_dir(data_dir).glob("broker-*"))
     for broker_id, identity in asyncio.run(_identities(folders))[0].items():
@@ -169,7 +178,7 @@ async def _name_folder(folder: Path, identity: Identity) -> None:
     """Rename the folder of a broker that has just joined to ``broker-<id>``.
 
     Raises:
-        ForeignDataDir: A folder of that name holds other data.
+        ForeignDataDir: A folder with that name already holds data of another cluster or broker.
     """
     target = folder.with_name(f"broker-{identity.broker_id}")
     if not target.exists():
@@ -178,11 +187,15 @@ async def _name_folder(folder: Path, identity: Identity) -> None:
     existing = (await _identities([target]))[0].get(identity.broker_id)
     if existing is None or existing.disk_id != identity.disk_id:
         raise ForeignDataDir(f"{target} holds data of another cluster or broker: move that folder away")
-    shutil.rmtree(folder)  # an earlier task that had timed out has created the same broker meanwhile
+    shutil.rmtree(folder)  # an earlier join task timed out, but has since created the same broker
 
 
 async def _join(folder: Path, plan: JoiningPlan, node_id: str, zone: str) -> int:
-    """Raises DataDirLocked while another node that sees the same directory joins there."""
+    """Join the cluster as a new broker whose data is in ``folder``, and return the broker's id.
+
+    Raises:
+        DataDirLocked: Another node that shares this directory is joining through it.
+    """
     disk = RealDisk(folder)
     try:
         await disk.lock()
@@ -195,20 +208,24 @@ async def _join(folder: Path, plan: JoiningPlan, node_id: str, zone: str) -> int
 
 @ray.remote
 def join_cluster(data_dir: str, plan: JoiningPlan, zone: str) -> int:
-    """Runs on a node: creates a data directory for a new broker of a running cluster, and returns the
-    broker's id."""
+    """Create the data folder for a new broker of a running cluster, and return the broker's id.
+
+    This Ray task runs on the node that gets the broker.
+    """
     folder = resolve_data_dir(data_dir) / "joining"
     return asyncio.run(_join(folder, plan, ray.get_runtime_context().get_node_id(), zone))
 
 
 @ray.remote
 def remove_data(data_dir: str) -> None:
-    """Runs on a node: deletes the data of an ephemeral cluster."""
+    """Delete an ephemeral cluster's data from the node on which this Ray task runs."""
     shutil.rmtree(resolve_data_dir(data_dir), ignore_errors=True)
 
 
 def _load_kafka() -> Callable[[Broker], Coroutine[Any, Any, None]]:
-    """Load what Kafka clients need, while the broker recovers its data."""
+    """Import the Kafka listener and load its schemas. This runs in a thread while the broker recovers its
+    data.
+    """
     check_installed()
     from raftlog.kafka.listener import load_schemas, start_listener
 
@@ -218,16 +235,19 @@ def _load_kafka() -> Callable[[Broker], Coroutine[Any, Any, None]]:
 
 class _ActorsBroker(Broker):
     def open_bucket(self, url: str) -> Bucket:
-        """The metadata actor makes the cluster's folder in the archive, with a first cut, before brokers use
-        it."""
+        """Open the cluster's archive folder, which must already exist.
+
+        The metadata actor creates the folder and writes its first cut (cluster snapshot) before any broker
+        uses it.
+        """
         return open_bucket(url, exists=True)
 
 
 class BrokerHost:
-    """The class of the actor. It hosts one broker, from :meth:`start` until the process ends.
+    """Implements the broker actor, which hosts one broker from :meth:`start` until the process exits.
 
     Args:
-        launch: describes the broker.
+        launch: The broker's id, location and settings.
     """
 
     def __init__(self, launch: BrokerLaunch) -> None:
@@ -242,14 +262,15 @@ class BrokerHost:
         return RealDisk(broker_folder(self._launch.data_dir, self._launch.broker_id))
 
     async def found(self, is_restored: bool = False) -> None:
-        """Give the directory its identity, if it has none. All founding brokers get theirs before the first
-        of them starts.
+        """Bootstrap the broker's folder by writing its identity file, unless it already has one.
+
+        All initial brokers of a cluster get their identities before any of them starts.
 
         Args:
-            is_restored: the broker may not start before :meth:`restore`.
+            is_restored: If True, the broker cannot start until :meth:`restore` has finished.
 
         Raises:
-            DataDirError: the directory belongs to another cluster or broker, or cannot be written.
+            DataDirError: The folder belongs to another cluster or broker, or is not writable.
         """
         if self._broker is None:
             disk = self._disk()
@@ -259,12 +280,16 @@ class BrokerHost:
                 await disk.close()
 
     async def restore(self, url: str, cut: Cut | None) -> None:
-        """Write this broker's part of what the cluster had at that cut. None: all brokers have theirs, so
-        they may start.
+        """Restore this broker's share of an archive cut (cluster snapshot) to its disk.
+
+        Args:
+            url: The URL of the archive.
+            cut: The cut to restore. Pass None once every broker has restored its share, to allow this broker
+                to start.
 
         Raises:
-            DataDirError: the directory has other data, or cannot be written.
-            ArchiveUnavailable, ArchiveRefused, DamagedData: the archive.
+            DataDirError: The folder holds other data, or is not writable.
+            ArchiveUnavailable, ArchiveRefused, DamagedData: The archive could not be read.
         """
         disk, plan, broker_id = self._disk(), self._launch.plan, self._launch.broker_id
         try:
@@ -277,27 +302,33 @@ class BrokerHost:
             await disk.close()
 
     async def archive(self) -> str:
-        """URL of the cluster's folder in the archive; empty: it has none."""
+        """Return the URL of the cluster's folder in the archive, or "" if the cluster has no archive."""
         return "" if self._broker is None or self._broker.archive is None else self._broker.archive.bucket.url
 
     async def had_archive(self) -> bool:
-        """Whether the cluster has an archive. Nothing calls this, but no released method may go: Ray's
-        pickle of an older broker's class names them all, and without one no call with arguments reaches that
-        broker."""
+        """Return whether the cluster has an archive.
+
+        This method is unused, but a released method must never be removed. Ray's pickle of an older broker's
+        class names every method, and if one is missing here, no call with arguments reaches that broker.
+        """
         return bool(await self.archive())
 
     async def keep_clients_out(self, is_out: bool) -> None:
-        """Let no new client in while the cluster is saved; or let them in again."""
+        """Reject new clients while the cluster is being saved to the archive, or accept them again."""
         assert self._broker is not None, "it runs"
         self._broker.is_being_saved = is_out
 
     async def save_groups(self) -> tuple[Tail, int]:
-        """Save all that the broker leads in the archive. Returns also the cluster's feature level."""
+        """Save every Raft group that this broker leads to the archive.
+
+        Returns:
+            The archived log segment (tail) that was written, and the cluster's feature level.
+        """
         assert self._broker is not None, "it runs"
         return await self._broker.save_groups(), self._broker.feature_level
 
     async def has_data(self) -> bool:
-        """Whether the broker's directory has an identity."""
+        """Return whether the broker's folder contains an identity file."""
         if self._broker is not None:
             return True
         disk = self._disk()
@@ -307,10 +338,10 @@ class BrokerHost:
             await disk.close()
 
     async def start(self) -> BrokerInfo:
-        """Recover the broker from its directory, and serve.
+        """Recover the broker from its folder and start serving.
 
         Raises:
-            DataDirError: the directory has no identity, is locked, or is damaged.
+            DataDirError: The folder has no identity file, is locked, or is damaged.
         """
         if self._broker is not None:
             return self._info(self._broker)
@@ -345,11 +376,12 @@ class BrokerHost:
                 try:
                     start_listener = await loading
                     await start_listener(broker)
-                except BaseException:  # raised again: without its port the broker does not run
+                # a broker must not run without its Kafka listener, so close it and re-raise
+                except BaseException:
                     await broker.close()
                     raise
             self._broker = broker
-        except BaseException:  # raised again, after the directory is unlocked
+        except BaseException:  # unlock the directory, then re-raise
             await disk.close()
             raise
         if not launch.ephemeral:
@@ -386,8 +418,10 @@ class BrokerHost:
         self._recovered = f"{recovered} of {replicas} replicas are recovered"
 
     async def progress(self) -> tuple[str, float]:
-        """How far the start of the broker has come, and the processor time used so far: while that grows, the
-        broker is not stuck."""
+        """Return a description of the broker's startup progress, and the CPU time that the process has used.
+
+        As long as the CPU time keeps growing, the broker is not stuck.
+        """
         return self._recovered, time.process_time()
 
     def _export_metrics(self, broker: Broker, disk: RealDisk) -> None:
@@ -402,7 +436,9 @@ class BrokerHost:
         return BrokerInfo(broker.broker_id, broker.address, broker.place.node_id, os.getpid())
 
     async def launch(self) -> BrokerLaunch:
-        """The arguments of this actor. From them a restarted metadata actor learns about the cluster."""
+        """Return this actor's constructor arguments, from which a restarted metadata actor learns the
+        cluster's settings.
+        """
         return self._launch
 
     async def learn(self, addresses: dict[int, Address]) -> None:
@@ -411,7 +447,7 @@ class BrokerHost:
             self._broker.learn(addresses)
 
     async def info(self) -> BrokerInfo | None:
-        """Id, address, node and process of the broker; None before :meth:`start`."""
+        """Return the broker's id, address, node and process id, or None before :meth:`start`."""
         return self._info(self._broker) if self._broker is not None else None
 
     async def ready(self) -> None:
@@ -420,25 +456,30 @@ class BrokerHost:
         await self._broker.ready()
 
     async def watch(self) -> tuple[str, bool]:
-        """Return only when the broker has failed: the reason, and whether it was removed from the cluster and
-        must not be started again. The call fails when the process dies."""
+        """Wait until the broker fails. If the process dies instead, Ray fails the call.
+
+        Returns:
+            The reason for the failure, and whether the broker was removed from the cluster and must not be
+            restarted.
+        """
         assert self._broker is not None, "start() comes first"
         error = await asyncio.shield(self._broker.failed)
         return str(error), isinstance(error, ForeignDataDir)
 
     async def clients(self) -> list[str]:
-        """Ids of the connected clients."""
+        """Return the ids of the connected clients."""
         if self._broker is None:
             return []
         return self._broker.client_ids()
 
     async def exchange(self, message: bytes) -> bytes:
-        """Exchange the bytes of a client's connection, for clients that can reach no port; see
-        ``raftlog.net.tunnel``. The bytes are the same as at a port, handshake included.
+        """Carry the bytes of a client connection, for clients that cannot reach the broker's port.
+
+        The bytes are the same as on a TCP connection, including the handshake. See ``raftlog.net.tunnel``.
 
         Raises:
-            NotRunning: before :meth:`start`, or after :meth:`stop`.
-            ProtocolError: the message is not one of a tunnel.
+            NotRunning: The call came before :meth:`start` or after :meth:`stop`.
+            ProtocolError: The message is not a valid tunnel message.
         """
         if self._tunnels is None:
             raise NotRunning("the actor has no broker")
@@ -456,7 +497,9 @@ BrokerActor: Any = ray.remote(BrokerHost)
 
 
 def running_brokers(cluster: str) -> list[int]:
-    """Ids of the cluster's brokers that have a named actor. Some of these may have just died."""
+    """Return the ids of the cluster's brokers that have a named actor. Some of the actors may have just
+    died.
+    """
     prefix = broker_name(cluster, 0).removesuffix("0")
     named = ray.util.list_named_actors(all_namespaces=True)
     return sorted(
@@ -467,7 +510,10 @@ def running_brokers(cluster: str) -> list[int]:
 
 
 def find_broker(cluster: str, broker_id: int) -> Actor | None:
-    """The broker's actor, or None if there is none of its name. The actor may be dead: ping it."""
+    """Look up a broker's actor by name, or return None if there is none.
+
+    The actor may be dead, so ping it before relying on it.
+    """
     try:
         return ray.get_actor(broker_name(cluster, broker_id), namespace=NAMESPACE)
     except ValueError:

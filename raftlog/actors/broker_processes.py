@@ -1,8 +1,8 @@
-"""Observes nodes and starts brokers through Ray, for the controller: the nodes, the data that they have, and
-the brokers' actors.
+"""Gives the controller access to Ray: lists the nodes, probes their disks, and starts and watches broker
+actors.
 
-The controller never waits for a broker here, because an actor on a node that has just died does not answer.
-Brokers start and join in the background, and the controller is woken when that ends.
+The controller never waits for a broker here, because an actor on a node that has just died does not respond.
+Brokers start and join in the background, and the controller is woken when they finish.
 """
 
 from __future__ import annotations
@@ -59,43 +59,49 @@ logger = logging.getLogger("raftlog.actors")
 
 CALL_TIMEOUT_S: Final = 30.0
 FIRST_CALL_TIMEOUT_S: Final = 100.0
-"""Timeout of the first call of an actor. Ray starts its process first, which on a busy node takes long to
-import Ray and raftlog."""
+"""The timeout for the first call to an actor. Ray must first start the actor's process, and on a busy node
+importing Ray and raftlog is slow.
+"""
 PING_TIMEOUT_S: Final = 5.0
 _BUSY_S: Final = 1.5
-"""A broker that uses less processor time than this between two looks, and recovers no replica, makes no
-progress. Ray alone uses about 0.4 s in that time."""
+"""A starting broker counts as stuck if, between two progress checks, it recovers no replica and uses less CPU
+time than this. An idle Ray worker uses about 0.4 s in that interval.
+"""
 _RETRY_S: Final = 0.5
 _PROBE_RETRY_S: Final = 2.0
 _AUTOSCALED_RETRY_S: Final = 900.0
 """The backoff after a failed probe of an autoscaled node. It exceeds Ray's usual idle timeouts."""
 _RESTORE_TIMEOUT_S: Final = 86_400.0
-"""For what a broker gets from the archive at its first start: all of its compacted topics."""
+"""The timeout for restoring a broker from the archive, which downloads all of its compacted topics."""
 
 
 @keeps_path
 class ClusterSpec(GrowingStruct, frozen=True):
-    """The arguments of ``raftlog.start``.
+    """The arguments of ``raftlog.start``, in the form in which they are sent to the metadata actor.
 
     Args:
-        name: name of the cluster.
-        brokers: number of brokers; None: as many as nodes, data and load ask for, also when these change.
-        data_dir: the cluster's data directory on every node. Each node expands ``~`` and ``$VARIABLES``
+        name: The name of the cluster.
+        brokers: The number of brokers. If None, the number follows the nodes, the data and the load as they
+            change.
+        data_dir: The cluster's data directory on every node. Each node expands ``~`` and ``$VARIABLES``
             itself.
-        ephemeral: whether the data are deleted with the cluster.
-        config: settings of the brokers.
-        host: address to which brokers bind; None for that of their node.
-        brokers_per_node: for nodes with many cores.
-        replace_after_s: how long a broker may be away before it is replaced.
-        is_usual: whether ``data_dir`` is the default. Then a cluster that has run before continues in its
-            previous directory.
-        new_id: found a new cluster with this id; "" to recover an existing one if there are data.
-        take_over: go on from the archive although another cluster has not said that it ended.
-        cut: number of the cut to go on from; None: the newest one.
-        moves_archive: the cluster goes on with the archive in ``config``, whichever it had.
-        asked_by: random id of this call of ``raftlog.start``.
-        waits_for: in the metadata actor's answer, what its start waits for other than Ray. It is here because
-            an actor of an older release would lack a method for it.
+        ephemeral: True if the data is deleted when the cluster stops.
+        config: The brokers' settings.
+        host: The address to which brokers bind, or None to use the address of their node.
+        brokers_per_node: The number of brokers on each node. More than one is useful on nodes with many
+            cores.
+        replace_after_s: How long a broker may be unreachable before it is replaced.
+        is_usual: True if ``data_dir`` is the default directory. A cluster that has run before then resumes in
+            the directory that it last used.
+        new_id: The id with which to bootstrap a new cluster, or "" to recover an existing cluster if its data
+            is found.
+        take_over: Restore from the archive even if the cluster that last used it has not recorded a shutdown.
+        cut: The number of the archive cut (cluster snapshot) to restore, or None for the newest one.
+        moves_archive: Switch to the archive in ``config``, regardless of which archive the cluster had
+            before.
+        asked_by: A random id that identifies this call of ``raftlog.start``.
+        waits_for: What the start is currently waiting for, other than Ray. Only the metadata actor sets this,
+            in its response. It is a field because the actor of an older release would lack a new method.
     """
 
     name: str
@@ -124,10 +130,12 @@ class ClusterSpec(GrowingStruct, frozen=True):
         return msgspec.structs.replace(self, take_over=False, cut=None, moves_archive=False)
 
     def unlike(self, running: ClusterSpec, usual_dir: str) -> dict[str, object]:
-        """The settings of a running cluster that differ from explicit settings of this one.
+        """Return the running cluster's values for the settings that this spec sets to a different,
+        non-default value.
 
         Args:
-            usual_dir: the default data directory.
+            running: The spec of the running cluster.
+            usual_dir: The default data directory.
         """
         default = ClusterSpec(self.name, None, usual_dir)._settings()
         theirs = running._settings()
@@ -146,8 +154,15 @@ class ClusterSpec(GrowingStruct, frozen=True):
 
 
 class RayNode(msgspec.Struct, frozen=True):
-    """A node of the Ray cluster: its address in Ray, its availability zone or "", and whether it may be
-    taken away at any time."""
+    """A node of the Ray cluster.
+
+    Attributes:
+        node_id: Ray's id of the node.
+        host: The node's address in Ray.
+        zone: The node's availability zone, or empty if it is unknown.
+        is_transient: True if the node may be reclaimed at any time, like a spot instance.
+        group: The node's autoscaled worker group, or None if no autoscaler manages the node.
+    """
 
     node_id: str
     host: str
@@ -176,16 +191,16 @@ class RayNode(msgspec.Struct, frozen=True):
 
 
 class RayBrokerProcesses:
-    """Starts, watches and stops the brokers of a cluster.
+    """Starts, watches and stops the broker actors of a cluster.
 
     Args:
-        spec: describes the cluster.
-        wake: called when something has changed that the controller should observe.
+        spec: The cluster's start arguments.
+        wake: A callback that tells the controller that something has changed.
 
     Attributes:
-        running: broker id -> its actor, and where it runs.
-        start_errors: broker id -> why it does not run.
-        gone: brokers that have lost their data.
+        running: The actor and location of each running broker, by broker id.
+        start_errors: The reason why a broker is not running, by broker id.
+        gone: The ids of the brokers that have lost their data.
         predecessor: The id of the cluster that this one has replaced at the user's request, or empty. Its
             folders are renamed when a node returns with them.
     """
@@ -197,29 +212,32 @@ class RayBrokerProcesses:
         self.start_errors: dict[int, str] = {}
         self._wake = wake
         self._disks: dict[str, set[int]] = {}
-        """Node id -> brokers whose data it has, for the nodes that have answered."""
+        """Maps the id of each successfully probed node to the brokers whose data it holds."""
         self._nodes: dict[str, RayNode] = {}
         self._groups = WorkerGroups()
         self._unusable: dict[str, str] = {}
-        """Node id -> the reason why no broker may join there."""
+        """Maps a node id to the reason why no broker may join on that node."""
         self.predecessor = ""
         self.gone: set[int] = set()
         self._failing: set[int] = set()
-        """Brokers whose last start failed."""
+        """The ids of the brokers whose last start failed."""
         self._in_progress: set[object] = set()
-        """Keys of background tasks: ids of brokers that are starting, ids of nodes that are probed, RayNodes
-        on which a new broker joins."""
+        """The keys of the running background tasks: a broker id for a start, a node id for a probe, a RayNode
+        for a join, and ``("watch", broker_id)`` for a watch.
+        """
         self._tasks: set[asyncio.Task[None]] = set()
 
     # -- interface of the controller -------------------------------------------------------------------------
 
     async def observe(self) -> ObservedProcesses:
-        """Observe the nodes that have answered a probe. Other nodes are probed, and appear when they have
-        answered."""
+        """Return the current state of the nodes and the broker processes.
+
+        A new node is probed in the background, and is included only after it has responded.
+        """
         self._nodes = await self.list_nodes()
         try:
             draining, without_cpus = draining_nodes(), _workers_without_cpus()
-        except Exception as error:  # whatever Ray raises while its control store (GCS) is down
+        except Exception as error:  # Ray raises many kinds of errors while its control store (GCS) is down
             raise Busy(f"Ray does not list its nodes: {error}") from error
         # A usable node is probed only once, because every task resets the autoscaler's idle timer.
         for node_id in self._nodes.keys() - self._disks.keys() - draining.keys():
@@ -249,7 +267,7 @@ class RayBrokerProcesses:
         try:
             nodes = alive_nodes()
             groups = await self._groups.of({node.node_id: node.host for node in nodes.values()})
-        except Exception as error:  # whatever Ray raises while its control store (GCS) is down
+        except Exception as error:  # Ray raises many kinds of errors while its control store (GCS) is down
             raise Busy(f"Ray does not list its nodes: {error}") from error
         return {each: msgspec.structs.replace(node, group=groups[each]) for each, node in nodes.items()}
 
@@ -258,11 +276,13 @@ class RayBrokerProcesses:
         self._run_once(action.broker_id, self._start(action.broker_id, action.node_id))
 
     async def start_all(self, actions: Iterable[StartBroker]) -> None:
-        """Start these brokers, and wait until each runs or has failed to start."""
+        """Start these brokers, and wait until each one is running or has failed to start."""
         await asyncio.gather(*(self._start(action.broker_id, action.node_id) for action in actions))
 
     async def join(self, action: JoinBroker) -> None:
-        """Let a new broker join, in the background. Afterwards it is started like any other."""
+        """Add a new broker to the cluster in the background. Once it has joined, it is started like any other
+        broker.
+        """
         node = self._nodes[action.node_id]
         self._run_once(node, self._join(node))
 
@@ -287,11 +307,11 @@ class RayBrokerProcesses:
     # -- nodes -----------------------------------------------------------------------------------------------
 
     async def set_aside(self, node_ids: Iterable[str], cluster_id: str) -> None:
-        """Rename what a cluster has left in the data directories of these nodes.
+        """Rename the broker folders that an old cluster has left in the data directories of these nodes.
 
         Raises:
-            RequestTimeout: a node does not answer.
-            DataDirError: a directory cannot be renamed.
+            RequestTimeout: A node did not respond.
+            DataDirError: A folder could not be renamed.
         """
         refs = [
             set_aside.options(**probe_options(node_id)).remote(self.spec.data_dir, cluster_id)
@@ -307,17 +327,20 @@ class RayBrokerProcesses:
             logger.warning("%s has data of the cluster before, which are not used any more", path)
 
     async def probe(self, node_ids: Iterable[str]) -> list[NodeProbe]:
-        """Ask nodes for their version of raftlog and for the data that they have. Nodes that go meanwhile are
-        left out: among hundreds, one always does.
+        """Ask these nodes for their raftlog version and for the broker data that they hold.
+
+        Nodes that die during the probe are left out of the result, because in a cluster of hundreds of nodes
+        that is routine.
 
         Raises:
-            IncompatibleVersion: a node cannot run raftlog, or has another version.
-            DataDirError, StorageFailed: a node cannot read its data directory.
-            RequestTimeout: a node does not answer.
+            IncompatibleVersion: A node cannot run raftlog, or has a different version.
+            DataDirError, StorageFailed: A node cannot read its data directory.
+            RequestTimeout: A node did not respond.
         """
         where, node_ids = (self.spec.data_dir, self.spec.name), list(node_ids)
         asked = [
-            asyncio.to_thread(probe_here, *where)  # a task would need a new process
+            # probe the local node in a thread, because a task needs a new process
+            asyncio.to_thread(probe_here, *where)
             if node_id == ray.get_runtime_context().get_node_id()
             else probe_node.options(**probe_options(node_id)).remote(*where)
             for node_id in node_ids
@@ -348,23 +371,23 @@ class RayBrokerProcesses:
         return probes
 
     async def read_logs(self, probes: Iterable[NodeProbe]) -> dict[int, MetadataLog]:
-        """Ask nodes what their brokers, none of which runs, have of the metadata.
+        """Read each broker's copy of the metadata log from its node. None of the brokers may be running.
 
         Args:
-            probes: what the nodes have said of their data directories.
+            probes: The probe results, which say which node holds which broker's data.
 
         Returns:
-            Broker id -> its log.
+            The metadata log of each broker, by broker id.
 
         Raises:
-            RequestTimeout: a node does not answer.
-            DataDirError: a node cannot read its data directory.
+            RequestTimeout: A node did not respond.
+            DataDirError: A node cannot read its data directory.
         """
         where = {broker_id: probe.node_id for probe in probes for broker_id in probe.identities}
         if not where:
             return {}
         brokers: dict[str, list[int]] = {}
-        for broker_id, node_id in where.items():  # several nodes may see a directory, and one reads it
+        for broker_id, node_id in where.items():  # if several nodes share a directory, only one reads it
             brokers.setdefault(node_id, []).append(broker_id)
         here, data_dir = ray.get_runtime_context().get_node_id(), self.spec.data_dir
         asked = [
@@ -384,7 +407,9 @@ class RayBrokerProcesses:
         return {broker_id: log for answer in answers for broker_id, log in answer.items()}
 
     async def _probe_node(self, node_id: str) -> None:
-        """Find out which data a new node has. A node that cannot run a broker is probed again later."""
+        """Find out which brokers' data a new node holds. A node that cannot run a broker is probed again
+        later.
+        """
         try:
             for probe in await self.probe([node_id]):
                 await self._check_usable(probe)
@@ -423,7 +448,7 @@ class RayBrokerProcesses:
         self._nodes = self._nodes or alive_nodes()
 
     async def _join(self, node: RayNode) -> None:
-        """Let a new broker join from an empty directory on this node."""
+        """Add a new broker to the cluster, starting from an empty folder on this node."""
         plan = self.plan
         assert plan is not None, "brokers join only a running cluster"
         addresses = tuple(info.address[1:] for _, info in self.running.values())
@@ -462,30 +487,31 @@ class RayBrokerProcesses:
         return BrokerActor.options(**options).remote(launch)
 
     async def found(self, where: Mapping[int, RayNode], *, is_restored: bool = False) -> None:
-        """Give every founding broker's directory its identity. No broker of a new cluster starts before all
-        have theirs.
+        """Bootstrap the folder of every initial broker by writing its identity file.
+
+        No broker of a new cluster starts before all of them have an identity.
 
         Args:
-            where: broker id -> its node.
-            is_restored: none may start before :meth:`restore` either.
+            where: The node of each broker, by broker id.
+            is_restored: If True, the brokers also cannot start until :meth:`restore` has finished.
 
         Raises:
-            RequestTimeout: Ray has not placed an actor, or it does not answer.
-            DataDirError: a directory cannot be founded.
+            RequestTimeout: Ray did not schedule an actor in time, or the actor did not respond.
+            DataDirError: A folder could not be bootstrapped.
         """
         await self._on_founders(where, "found", *([True] if is_restored else []))
 
     async def restore(self, where: Mapping[int, RayNode], archive: str, cut: Cut) -> None:
-        """Give all brokers what the cluster had at a cut.
+        """Restore all brokers from an archive cut (cluster snapshot).
 
         Args:
-            where: broker id -> its node.
-            archive: URL of the archive that has the cut.
-            cut: from which the cluster goes on.
+            where: The node of each broker, by broker id.
+            archive: The URL of the archive that contains the cut.
+            cut: The cut to restore.
 
         Raises:
-            RequestTimeout: a broker does not answer.
-            ArchiveUnavailable, ArchiveRefused, DamagedData: the archive.
+            RequestTimeout: A broker did not respond.
+            ArchiveUnavailable, ArchiveRefused, DamagedData: The archive could not be read.
         """
         await self._on_founders(where, "restore", archive, cut, timeout=_RESTORE_TIMEOUT_S)
         await self._on_founders(where, "restore", archive, None)
@@ -497,7 +523,7 @@ class RayBrokerProcesses:
         *arguments: object,
         timeout: float = FIRST_CALL_TIMEOUT_S,
     ) -> None:
-        """Call a method of each of these brokers' actors. If one fails, all actors are killed."""
+        """Call a method on the actor of each of these brokers. If any call fails, kill all of the actors."""
         actors = {
             broker_id: await self.find_alive(broker_id) or self.create_actor(broker_id, node)
             for broker_id, node in where.items()
@@ -512,13 +538,16 @@ class RayBrokerProcesses:
 
         try:
             await asyncio.gather(*(on_one(*each) for each in actors.items()))
-        except BaseException:  # raised again, after all actors are killed: no half-founded cluster may remain
+        except BaseException:  # kill all actors and re-raise, so that no half-bootstrapped cluster remains
             for actor in actors.values():
                 ray.kill(actor)
             raise
 
     async def archive(self) -> str:
-        """URL of the cluster's folder in the archive, as a running broker knows it; empty: it has none."""
+        """Ask a running broker for the URL of the cluster's archive folder.
+
+        The result is "" if the cluster has no archive, or if no broker responds.
+        """
         for actor, _ in list(self.running.values()):
             try:
                 return str(await asyncio.wait_for(actor.archive.remote(), PING_TIMEOUT_S))
@@ -527,25 +556,27 @@ class RayBrokerProcesses:
         return ""
 
     async def keep_clients_out(self, is_out: bool) -> None:
-        """Let no new clients in, or let them in again.
+        """Tell all running brokers to reject new clients, or to accept them again.
 
         Raises:
-            RayError: a broker has ended, and clients were to be kept out.
+            RayError: A broker died while ``is_out`` was True. Errors are ignored when clients are readmitted.
         """
         calls = [actor.keep_clients_out.remote(is_out) for actor, _ in self.running.values()]
         await asyncio.gather(*calls, return_exceptions=not is_out)
 
     async def save_groups(self) -> list[tuple[Tail, int]]:
-        """Have every broker save what it leads in the archive.
+        """Tell every broker to save the Raft groups that it leads to the archive.
 
         Raises:
-            RaftlogError: a broker cannot.
+            RaftlogError: A broker could not save its groups.
         """
         return list(await asyncio.gather(*(actor.save_groups.remote() for actor, _ in self.running.values())))
 
     async def _start(self, broker_id: int, node_id: str) -> None:
-        """Find or create the broker's actor, and start the broker. Directories get an identity only when the
-        cluster is founded, never here."""
+        """Find or create the broker's actor, and start the broker.
+
+        This never writes an identity file. An empty folder means that the broker has lost its data.
+        """
         try:
             actor = await self.find_alive(broker_id)
             if actor is None:
@@ -565,7 +596,8 @@ class RayBrokerProcesses:
                 return
             info = await self._until_started(broker_id, actor)
         except (RayError, RaftlogError, TimeoutError) as error:
-            if not isinstance(error, ActorUnschedulableError):  # otherwise its node has just died
+            # an unschedulable actor only means that its node died
+            if not isinstance(error, ActorUnschedulableError):
                 self._failing.add(broker_id)
             if not isinstance(error, RayActorError):
                 ray.kill(actor)
@@ -577,10 +609,10 @@ class RayBrokerProcesses:
         self._share_addresses(broker_id)
 
     async def _ask_first(self, actor: Actor, node_id: str) -> bool:
-        """Whether an actor, whose process may not run yet, has its data.
+        """Ask a broker actor whether it has its data, allowing time for its process to start.
 
         Raises:
-            TimeoutError: it does not answer.
+            TimeoutError: The actor did not respond.
         """
         try:
             return bool(await asyncio.wait_for(actor.has_data.remote(), FIRST_CALL_TIMEOUT_S))
@@ -588,11 +620,11 @@ class RayBrokerProcesses:
             raise TimeoutError(_timeout_message(node_id, FIRST_CALL_TIMEOUT_S)) from None
 
     async def _until_started(self, broker_id: int, actor: Actor) -> BrokerInfo:
-        """Start a broker, and wait as long as it makes progress: one with thousands of replicas takes its
-        time.
+        """Start a broker, and keep waiting while it makes progress. Recovering thousands of replicas takes a
+        long time.
 
         Raises:
-            TimeoutError: it does not answer, or does nothing.
+            TimeoutError: The broker did not respond, or stopped making progress.
         """
         started = asyncio.ensure_future(actor.start.remote())
         before, busy_before_s = "", 0.0
@@ -607,7 +639,7 @@ class RayBrokerProcesses:
         return info
 
     def add_running(self, broker_id: int, actor: Actor, info: BrokerInfo) -> None:
-        """Record that a broker runs, and watch it."""
+        """Record that a broker is running, and start watching it for failure."""
         self.start_errors.pop(broker_id, None)
         self._failing.discard(broker_id)
         self.gone.discard(broker_id)
@@ -615,14 +647,19 @@ class RayBrokerProcesses:
         self._run_once(("watch", broker_id), self._watch(broker_id, actor))
 
     def _share_addresses(self, broker_id: int) -> None:
-        """Tell a broker that has started where the others are. They hear of it when it connects, or from the
-        brokers that vote."""
+        """Send the addresses of all running brokers to a broker that has just started.
+
+        The other brokers learn its address when it connects to them, or from the voters of the metadata
+        group.
+        """
         addresses = {each: info.address for each, (_, info) in self.running.items()}
         self.running[broker_id][0].learn.remote(addresses)
 
     async def find_alive(self, broker_id: int) -> Actor | None:
-        """The actor of a broker that runs already, because a previous metadata actor has started it. None if
-        it is dead or does not exist."""
+        """Return the broker's existing actor, or None if it is dead or does not exist.
+
+        An actor may already exist because a previous metadata actor created it.
+        """
         actor = find_broker(self.spec.name, broker_id)
         if actor is None:
             return None
@@ -635,7 +672,9 @@ class RayBrokerProcesses:
         return actor
 
     async def _watch(self, broker_id: int, actor: Actor) -> None:
-        """Wait until a broker ends, with a call that is pending until then."""
+        """Wait until a broker fails or its process dies, using an actor call that stays pending until
+        then.
+        """
         try:
             reason, removed = await actor.watch.remote()
             ray.kill(actor)
@@ -669,8 +708,11 @@ class RayBrokerProcesses:
         return found
 
     async def stop(self) -> None:
-        """Stop all brokers cleanly. The list comes from Ray, because Ray still creates the actor of a broker
-        whose start was cancelled."""
+        """Stop all brokers cleanly.
+
+        The list of brokers comes from Ray rather than from ``running``, because Ray still creates the actor
+        of a broker whose start was cancelled.
+        """
         await cancel(self._tasks)
         self.running.clear()
         name = self.spec.name
@@ -686,7 +728,9 @@ class RayBrokerProcesses:
 
 
 def _of_living_nodes(answers: Mapping[str, NodeProbe | BaseException]) -> list[NodeProbe]:
-    """The answers of nodes, by their ids. Raises the error of a node that is still alive."""
+    """Return the successful probe results, ignoring Ray's errors for nodes that have died. Raise any other
+    error.
+    """
     for node_id, error in answers.items():
         if not isinstance(error, BaseException):
             continue
@@ -703,12 +747,12 @@ def _of_living_nodes(answers: Mapping[str, NodeProbe | BaseException]) -> list[N
 
 
 def _timeout_message(node_id: str, seconds: float = CALL_TIMEOUT_S) -> str:
-    """A message for a TimeoutError, which has none."""
+    """Describe an actor call that timed out, because TimeoutError has no message of its own."""
     return f"its actor was not placed on node {node_id}, or did not answer, within {seconds:g} s"
 
 
 async def cancel(tasks: Iterable[asyncio.Task[object]]) -> None:
-    """Cancel tasks, and wait until they have ended."""
+    """Cancel the tasks and wait until they have finished."""
     tasks = list(tasks)
     for task in tasks:
         task.cancel()
@@ -716,7 +760,7 @@ async def cancel(tasks: Iterable[asyncio.Task[object]]) -> None:
 
 
 def alive_nodes() -> dict[str, RayNode]:
-    """All live nodes that offer CPUs, by id. A head node without CPUs is reserved for Ray itself."""
+    """Return the live nodes that offer CPUs, by id. A head node without CPUs is reserved for Ray itself."""
     return {
         node["NodeID"]: RayNode(
             node["NodeID"],
@@ -739,7 +783,9 @@ def _workers_without_cpus() -> list[str]:
 
 
 def _process_of(client_id: str) -> str:
-    """A client's id in words; see :func:`raftlog.client.cluster.handle.process_client_id`."""
+    """Describe a client id as "process PID on HOST". See
+    :func:`raftlog.client.cluster.handle.process_client_id`.
+    """
     host, _, rest = client_id.rpartition(":")[0].rpartition(":")
     return f"process {rest} on {host}" if host and rest.isdecimal() else client_id
 

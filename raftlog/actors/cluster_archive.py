@@ -1,4 +1,6 @@
-"""What the metadata actor does with a cluster's archive before its brokers start, and when they run."""
+"""The archive steps of a cluster start: restoring from the archive, claiming it, and moving to another
+one.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +23,18 @@ from raftlog.state.metadata import MetadataState
 
 
 def now_ms() -> int:
-    """The wall clock."""
+    """Return the wall-clock time in milliseconds since the Unix epoch."""
     return int(time.time() * 1000)
 
 
 class ClusterArchive:
-    """One start of a cluster.
+    """Handles the archive during one attempt to start a cluster.
 
     Attributes:
-        is_restored: the cluster goes on from its archive.
+        is_restored: True if the cluster was restored from its archive.
         predecessor: The id of the cluster that had the archive before this one was restored, or empty.
-        warnings: what whoever has started it has to know.
-        waits_for: what the start waits for; empty: nothing.
+        warnings: Warnings for the user who started the cluster.
+        waits_for: A description of what the start is waiting for, or empty if it is not waiting.
     """
 
     def __init__(self, processes: RayBrokerProcesses) -> None:
@@ -53,17 +55,21 @@ class ClusterArchive:
 
     @property
     def named(self) -> Bucket | None:
-        """The cluster's folder in the archive with which it is being started."""
+        """The cluster's folder in the archive that the start arguments name, or None if they name no
+        archive.
+        """
         return self._open_folder(self._url) if self._url else None
 
     async def found(self, cluster_id: str, where: Mapping[int, RayNode]) -> None:
-        """Found the cluster, with what the archive has.
+        """Bootstrap the cluster, and restore it from the archive if the archive contains a cut (cluster
+        snapshot).
 
         Args:
-            where: broker id -> its node.
+            cluster_id: The id of the new cluster.
+            where: The node of each broker, by broker id.
 
         Raises:
-            RaftlogError: the archive, or a broker.
+            RaftlogError: An archive operation or a broker failed.
         """
         processes, spec, bucket = self._processes, self._processes.spec, self.named
         newest = None
@@ -113,18 +119,21 @@ class ClusterArchive:
         return await find_cut(bucket, cluster_id, has_data=False, take_over=True)
 
     def stop_waiting(self, url: str) -> None:
-        """Go on as with ``take_over``, if this is the archive's URL."""
+        """Stop waiting for the archive's previous cluster, as if ``take_over`` had been set, if ``url`` names
+        this archive.
+        """
         if url.rstrip("/") == self._url:
             self._is_taken_over.set()
 
     async def claim(self, cluster_id: str, log: MetadataLog | None) -> None:
-        """The cluster goes on with its disks.
+        """Claim the archive for a cluster that is recovering from its own disks.
 
         Args:
-            log: the newest that they have of the metadata.
+            cluster_id: The id of the cluster.
+            log: The most recent metadata log on those disks.
 
         Raises:
-            RaftlogError: see :class:`ArchiveClaim`.
+            RaftlogError: The archive could not be claimed. See :class:`ArchiveClaim`.
         """
         spec = self._processes.spec
         if spec.cut is not None:
@@ -137,10 +146,11 @@ class ClusterArchive:
         self.warnings += self._claim.warnings
 
     async def finish_move(self, cluster_id: str, client: ClusterClient) -> None:
-        """Tell the brokers, which run now, where the archive is from now on, if it moves.
+        """Commit the new archive URL to the metadata, if this start moves the archive. The brokers must be
+        running.
 
         Raises:
-            RaftlogError: they refuse, or do not answer.
+            RaftlogError: The brokers rejected the change, or did not respond.
         """
         command, left, _ = self._claim
         if command is None:

@@ -1,4 +1,4 @@
-"""How a cluster is started of which no broker runs: which brokers it has, and on which nodes."""
+"""Plans the start of a cluster that has no running brokers: which brokers to start, and on which nodes."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from raftlog.storage.identity import Identity
 
 
 class MajorityLost(DataDirError):
-    """Most brokers of the cluster have no data here."""
+    """The live nodes do not hold the data of a majority of the metadata voters."""
 
 
 class ClusterPlan(NamedTuple):
-    """What to start."""
+    """The brokers to start, their nodes, and whether the cluster must be bootstrapped first."""
 
     founding: FoundingPlan
     nodes: dict[int, RayNode]
-    """Broker id -> where it is started."""
+    """The node on which to start each broker, by broker id."""
     is_founding: bool
-    """The cluster is new, or its founding was interrupted."""
+    """True if the cluster must be bootstrapped, because it is new or an earlier bootstrap was interrupted."""
     log: MetadataLog | None
-    """The newest that the disks have of the metadata."""
+    """The most recent metadata log on the brokers' disks, or None if there is none."""
 
 
 def plan_cluster(
@@ -42,19 +42,21 @@ def plan_cluster(
     has_archive: bool,
     may_bootstrap: bool = True,
 ) -> ClusterPlan:
-    """Decide how a cluster of which no broker runs is started.
+    """Decide how to start a cluster that has no running brokers.
 
     Args:
-        nodes: where brokers can run, by the ids of the nodes.
-        probes: what their data directories hold.
-        logs: broker id -> what it has of the metadata, for all that have an identity.
-        has_archive: the cluster is being started with an archive.
+        spec: The cluster's start arguments.
+        nodes: The nodes that can run brokers, by node id.
+        probes: The contents of those nodes' data directories.
+        logs: The metadata log of each broker that has an identity file, by broker id.
+        has_archive: True if the start arguments name an archive.
         may_bootstrap: False if the cluster has run before, so that empty disks mean that its nodes are away.
 
     Raises:
         DataNotFound: There is no complete cluster on the disks, and bootstrapping one is not allowed.
-        MajorityLost: too few brokers have their data here.
-        ForeignDataDir, DataDirError, ConfigError: the data or arguments do not fit.
+        MajorityLost: Too few brokers have their data on these nodes.
+        ForeignDataDir, DataDirError, ConfigError: The data on the disks or the arguments are invalid or
+            inconsistent.
     """
     if not nodes:
         raise ConfigError("no node of the Ray cluster offers CPUs, and brokers run only on nodes that do")
@@ -89,7 +91,8 @@ def plan_cluster(
         if any(found.values()):
             raise DataNotNew(f"{spec.data_dir} already has data of a cluster {plan.cluster_name!r}")
         plan = dataclasses.replace(plan, cluster_id=spec.new_id)
-    # Otherwise a missing identity was lost, and the directory must not be founded again.
+    # Bootstrap only if a broker that may run has no identity yet. In any other case a missing identity means
+    # lost data, and that folder must not be bootstrapped again.
     is_founding = not set(may_run(plan, found)) <= {each for each in found if found[each] is not None}
     is_founding |= interrupted is not None
     if is_founding and not may_bootstrap:
@@ -99,7 +102,7 @@ def plan_cluster(
             hint="bring back its nodes; if their disks are lost, start it from its archive, or with new=True",
         )
     recent = newest(logs.values())
-    left = () if recent is None else recent.left  # their nodes are back, and may get new brokers
+    left = () if recent is None else recent.left  # removed brokers stay down; their nodes may get new ones
     brokers = [broker_id for broker_id in may_run(plan, found) if broker_id not in left]
     load: Counter[str] = Counter()
     assigned = {}
@@ -125,10 +128,12 @@ def _check_majority(
     assigned: Collection[int],
     logs: Mapping[int, MetadataLog],
 ) -> None:
-    """Raise MajorityLost if brokers would be started that wait for others for ever."""
+    """Raise MajorityLost if the brokers to be started could not elect a metadata leader, and so would wait
+    forever.
+    """
     if any(identity is not None and identity.incarnation for identity in found.values()):
         is_enough = can_elect(logs.values())
-    else:  # nobody has run, so all founders have to be there
+    else:  # no broker has run yet, so a majority of the initial brokers must be present
         is_enough = len(assigned) > len(plan.brokers) // 2
     if is_enough:
         return

@@ -1,9 +1,10 @@
-"""Records on each node where clusters have their data, so that ``raftlog.start`` finds them without a
-``data_dir``.
+"""Records on each node where clusters keep their data, so that ``raftlog.start`` can find it without a
+``data_dir`` argument.
 
-A broker records its cluster's data directory when it has started, in a small file in the state folder of its
-node (``RAFTLOG_STATE_DIR``, or that of the user who runs Ray). The files are only hints, which are checked
-against the directories. Without them a start looks in the default directory only.
+After a broker starts, it writes its cluster's data directory to a small file in the node's state folder
+(``RAFTLOG_STATE_DIR``, or the default state folder of the user who runs Ray). These records are only hints,
+and are checked against the directories themselves. Without a record, a start looks only in the default
+directory.
 """
 
 from __future__ import annotations
@@ -33,44 +34,49 @@ _VARIABLE: Final = re.compile(r"\$(\w+|\{[^}]*\})")
 
 
 class KnownDataDir(msgspec.Struct, frozen=True):
-    """A data directory in which a broker of a cluster has run."""
+    """A record of a data directory in which a broker has run."""
 
     cluster: str
     cluster_id: str
     data_dir: str
-    """The directory as it was given. Each node expands ``$VARIABLES`` itself."""
+    """The directory as the user specified it. Each node expands ``$VARIABLES`` itself."""
     path: str
     """The expanded path on this node."""
     mount: str
-    """Where its disk is mounted."""
+    """The mount point of the file system that contains the directory."""
     used_ms: int
-    """When a broker last started there. Later starts on a node have later times, also if its clock was set
-    back."""
+    """The time at which a broker last started in this directory. The value increases with every start on a
+    node, even if the node's clock was set back.
+    """
     archive: str = ""
-    """URL of the archive that the cluster had then, without a login; empty: none."""
+    """The URL of the archive that the cluster used at that time, without credentials. Empty if it had no
+    archive.
+    """
 
 
 class State(enum.Enum):
-    """The state of a recorded directory."""
+    """Whether a recorded data directory still holds the cluster's data, and if not, why."""
 
     HERE = "here"
     ASTRAY = "astray"
-    """The data are there, but ``data_dir`` expands to another path now, because a variable has changed."""
+    """The data is still there, but ``data_dir`` now expands to a different path, because a variable has
+    changed.
+    """
     UNMOUNTED = "unmounted"
     GONE = "gone"
 
 
 class Known(msgspec.Struct, frozen=True):
-    """A recorded data directory, and its state on the node."""
+    """A recorded data directory, together with its current state on the node."""
 
     place: KnownDataDir
     state: State
     is_asked: bool
-    """Whether it is the directory with which the cluster is being started."""
+    """True if this is the directory that the current start has requested."""
 
 
 def resolve_data_dir(data_dir: str) -> Path:
-    """The path of a data directory on this node."""
+    """Expand ``~`` and ``$VARIABLES`` in a data directory to get its path on this node."""
     return Path(os.path.expandvars(data_dir)).expanduser()
 
 
@@ -87,7 +93,9 @@ def check_location(data_dir: str) -> str:
 
 
 def record_data_dir(cluster: str, cluster_id: str, data_dir: str, archive: str = "") -> None:
-    """Record that a cluster has its data there. If that fails, the broker runs all the same."""
+    """Record on this node that a cluster keeps its data in ``data_dir``. A failure is only logged, and the
+    broker keeps running.
+    """
     path = str(resolve_data_dir(data_dir).absolute())
     before_ms = max((each.used_ms for each in _recorded() if each.cluster == cluster), default=0)
     used_ms = max(int(time.time() * 1000), before_ms + 1)
@@ -112,11 +120,11 @@ def record_data_dir(cluster: str, cluster_id: str, data_dir: str, archive: str =
 
 
 def recorded_data_dirs(cluster: str, data_dir: str) -> tuple[Known, ...]:
-    """The recorded data directories of clusters with this name on this node.
+    """Return the data directories that this node has recorded for clusters with this name.
 
     Args:
-        cluster: name of the cluster.
-        data_dir: the directory with which the cluster is being started.
+        cluster: The name of the cluster.
+        data_dir: The directory that the current start has requested.
     """
     asked = str(resolve_data_dir(data_dir).absolute())
     return tuple(
@@ -131,7 +139,7 @@ def _state_folder() -> Path:
 
 
 def _recorded() -> Iterator[KnownDataDir]:
-    """All recorded directories, except those in temporary folders that were deleted."""
+    """Yield all recorded directories. Records of temporary folders whose data is gone are deleted instead."""
     for file in sorted(_state_folder().glob("*.json")):
         try:
             place = msgspec.json.decode(file.read_bytes(), type=KnownDataDir)
@@ -155,15 +163,15 @@ def _state_of(place: KnownDataDir) -> State:
 
 
 def _has_data(place: KnownDataDir) -> bool:
-    """Whether the directory has data of a broker of that cluster."""
+    """Return whether the recorded directory still holds broker data of the recorded cluster."""
     if os.path.isdir(place.path) and not os.access(place.path, os.R_OK | os.X_OK):
-        return True  # unknown: the start of a broker will report the error
+        return True  # unreadable, so assume that it does; starting the broker will report the error
     for file in Path(place.path).glob(f"broker-*/{IDENTITY_PATH}"):
         try:
             if parse_identity(file.read_bytes()).cluster_id == place.cluster_id:
                 return True
         except (OSError, DamagedData):
-            return True  # also unknown
+            return True  # the identity is unreadable, so assume that it belongs to this cluster
     return False
 
 
@@ -180,16 +188,16 @@ def _mount_of(path: Path) -> str:
 def choose_data_dir(
     cluster: str, usual_dir: str, known: Collection[Known], *, is_archived: bool = False
 ) -> str:
-    """The data directory for a start that names none: the one in which the cluster ran last.
+    """Choose the data directory for a start that specifies none: the directory in which the cluster last ran.
 
     Args:
-        cluster: name of the cluster.
-        usual_dir: the default directory, for a new cluster.
-        known: the directories that all nodes have recorded for clusters with this name.
-        is_archived: an archive can replace data that are gone.
+        cluster: The name of the cluster.
+        usual_dir: The default directory, which a new cluster uses.
+        known: The directories that all nodes have recorded for clusters with this name.
+        is_archived: True if missing data can be restored from an archive.
 
     Raises:
-        DataNotFound: a cluster with this name has run before, and its data are missing now.
+        DataNotFound: A cluster with this name has run before, and its data is now missing.
     """
     if not known:
         return usual_dir
@@ -230,7 +238,7 @@ def check_named(cluster: str, known: Collection[Known], data_dir: str = "") -> N
 
 
 def directories_of_others(cluster_id: str, known: Collection[Known]) -> list[str]:
-    """Directories with data of other clusters with the same name."""
+    """Return the directories that hold data of other clusters with the same name."""
     return sorted(
         {
             each.place.path
@@ -241,7 +249,7 @@ def directories_of_others(cluster_id: str, known: Collection[Known]) -> list[str
 
 
 def archive_of(cluster_id: str, known: Collection[Known]) -> str:
-    """URL of the archive with which this cluster ran last; empty: none is known."""
+    """Return the URL of the archive that this cluster last used, or "" if none is recorded."""
     places = [each.place for each in known if each.place.cluster_id == cluster_id]
     return max(places, key=lambda place: place.used_ms).archive if places else ""
 

@@ -56,38 +56,45 @@ logger = logging.getLogger("raftlog.actors")
 
 START_TIMEOUT_S: Final = 120.0
 _STOP_TIMEOUT_S: Final = 3600.0
-"""Everything that an archive lacks is written before a stop."""
+"""The timeout for stopping a cluster. It is long because all data that is not yet archived is uploaded
+first.
+"""
 _CALL_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.1
 _LOOPBACK: Final = "127.0.0.1"
 _HEAD_TIMEOUT_S: Final = 20.0
-"""How long the head of a Ray cluster may take to restart."""
+"""How long to wait for the head node of a Ray cluster, which may be restarting."""
 _ANSWER_S: Final = 5.0
-"""How long it may take to answer."""
+"""The timeout for connecting to Ray's head node, and for its first response."""
 _HTTP2_SETTINGS: Final = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
-"""An empty SETTINGS frame, with which either side of HTTP/2 may begin (RFC 9113, section 3.4)."""
+"""An empty SETTINGS frame, which is a valid first frame for both sides of an HTTP/2 connection (RFC 9113,
+section 3.4).
+"""
 _HTTP2_HELLO: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + _HTTP2_SETTINGS
 _HOST_AND_PORT: Final = re.compile(r"[^/]+:\d+")
-"""A RAY_ADDRESS that names the head itself, and not "auto" or a URL."""
+"""Matches a RAY_ADDRESS of the form "host:port", as opposed to "auto" or a URL."""
 
 _origins: dict[str, Origin] = {}
-"""The origins of clusters that this process has started, or attached to with ``start``."""
+"""The start report of each cluster that this process has started or attached to with ``start``, by cluster
+name.
+"""
 
 
 def start(options: StartOptions) -> Bootstrap:
-    """Attach to the cluster if it runs. Otherwise recover it from its data, or found it.
+    """Attach to the cluster if it is running. Otherwise recover it from its data, or bootstrap it.
 
-    Initialises Ray if necessary: attaches to the running Ray cluster, or starts one in this process. A
-    running cluster keeps its settings. A warning lists those that differ from the options.
+    If Ray is not initialised, this attaches to the running Ray cluster, or starts one in this process. A
+    running cluster keeps its settings, and a warning lists those that differ from ``options``.
 
     Returns:
-        How to connect to the cluster.
+        The information that a client needs to connect to the cluster.
 
     Raises:
-        DataDirError, ConfigError, IncompatibleVersion: the cluster cannot be started.
-        AlreadyRunning: with ``new``, ``cut`` or ``move_archive``, if a cluster with this name runs. Also if a
-            data directory or an archive is named, and the running cluster is ephemeral.
-        RequestTimeout: Ray has not placed an actor, or it does not answer.
+        DataDirError, ConfigError, IncompatibleVersion: The cluster cannot be started.
+        AlreadyRunning: ``new``, ``cut`` or ``move_archive`` was given, but a cluster with this name is
+            running. Also raised if a data directory or an archive was given, and the running cluster is
+            ephemeral.
+        RequestTimeout: Ray did not schedule an actor in time, or the actor did not respond.
     """
     from raftlog.actors.broker_processes import ClusterSpec  # imports the broker, which clients do not need
 
@@ -101,7 +108,7 @@ def start(options: StartOptions) -> Bootstrap:
     environment = Environment.read()
     archive = _choose_archive(options, settings.pop("archive", None), environment)
     if archive is not None:
-        open_bucket(archive)  # raises ConfigError if that is none
+        open_bucket(archive)  # raises ConfigError if the URL is not a valid archive
         settings["archive"] = archive
     if not ray.is_initialized():
         _init_ray()
@@ -148,19 +155,20 @@ def start(options: StartOptions) -> Bootstrap:
 def _run(
     spec: ClusterSpec, usual_dir: str, *, may_replace: bool = True
 ) -> tuple[Bootstrap, ClusterSpec, Origin]:
-    """Find or create the metadata actor, and wait until its cluster runs.
+    """Find or create the metadata actor, and wait until its cluster is running.
 
     Returns:
-        How to connect, the arguments that the actor has, and how it has started the cluster.
+        The connection information, the actor's own start arguments, and its report of how it started the
+        cluster.
     """
     name, archive = spec.name, spec.config.get("archive")
-    # A head with an earlier release must not start the cluster without these.
+    # An older release on the head node must reject ``cut`` and ``moves_archive`` rather than ignore them.
     asked = all_or_nothing(spec) if spec.cut is not None or spec.moves_archive else spec
     actor = MetadataActor.options(**metadata_options(name)).remote(asked)
     try:
         with waiting_for(lambda: _activity(actor) or f"Ray to start the brokers of cluster {name!r}"):
             if spec.take_over and archive is not None and _activity(actor):
-                _call(actor, "bootstrap", archive, timeout=START_TIMEOUT_S)  # an earlier start may wait
+                _call(actor, "bootstrap", archive, timeout=START_TIMEOUT_S)  # end an earlier start's wait
             return (
                 _call(actor, "bootstrap", timeout=START_TIMEOUT_S),
                 _call(actor, "spec", timeout=START_TIMEOUT_S),
@@ -173,7 +181,7 @@ def _run(
         ):
             raise  # the actor stays, and starts the cluster as soon as enough nodes are back
         ray.kill(actor)
-        if isinstance(error, DataDirLocked):  # as when two scripts run at once
+        if isinstance(error, DataDirLocked):  # for example, two scripts are running at once
             hint = "ephemeral=True (--ephemeral) takes a directory of its own, which goes at the end"
             raise DataDirLocked(error.message, **error.details | {"hint": hint}) from None
         if not only_recovers:
@@ -228,7 +236,7 @@ def _warn_of_job_environment(name: str) -> None:
 
 
 def _activity(actor: Actor) -> str:
-    """What a metadata actor waits for, other than Ray; empty if it does not say."""
+    """Return what the metadata actor is waiting for, other than Ray, or "" if it reports nothing."""
     try:
         return str(_call(actor, "spec", timeout=_CALL_TIMEOUT_S).waits_for)
     except (RayError, NotRunning):
@@ -236,7 +244,9 @@ def _activity(actor: Actor) -> str:
 
 
 def _choose_archive(options: StartOptions, configured: str | None, environment: Environment) -> str | None:
-    """URL of the archive with which a cluster is started; None: with the one that it has, if any."""
+    """Return the URL of the archive to start the cluster with, or None if the options and the environment
+    select none.
+    """
     named = options.move_archive or options.archive or configured
     if options.move_archive == "":
         raise ConfigError(f"move_archive='' should be a URL, or {NO_ARCHIVE!r}")
@@ -248,12 +258,14 @@ def _choose_archive(options: StartOptions, configured: str | None, environment: 
 
 
 def origin_of(name: str) -> Origin | None:
-    """The origin of a cluster that this process has started, or attached to with ``start``."""
+    """Return how a cluster was started, or None if this process has not called ``start`` for it."""
     return _origins.get(name)
 
 
 def _log_origin(name: str, origin: Origin) -> None:
-    """Log the origin with Ray's own messages about its start, so that it is silent if Ray is."""
+    """Remember and log how the cluster was started. The message uses Ray's logger, so that silencing Ray
+    silences it too.
+    """
     _origins[name] = origin
     logging.getLogger("ray.raftlog").info("raftlog cluster %r: %s", name, origin)
     for warning in origin.warnings:
@@ -261,10 +273,10 @@ def _log_origin(name: str, origin: Origin) -> None:
 
 
 def find(name: str = "default", timeout: float = 30.0) -> Bootstrap:
-    """Find a running cluster, and return how to connect to it. Never starts Ray.
+    """Find a running cluster, and return the information needed to connect to it. This never starts Ray.
 
     Raises:
-        NotRunning: there is no Ray cluster or no such cluster, or it does not answer within ``timeout``
+        NotRunning: Ray or the cluster is not running, or the cluster did not respond within ``timeout``
             seconds.
     """
     attach_ray()
@@ -292,20 +304,20 @@ def _find(name: str, timeout: float) -> Bootstrap:
                     if is_slow
                     else "Ray restarts it: try again, or look at Ray's head node",
                 ) from error
-            time.sleep(_POLL_S)  # Ray may be restarting it
+            time.sleep(_POLL_S)  # Ray may be restarting the actor
 
 
 def stop(name: str = "default", force: bool = False, ignore: tuple[str, ...] = ()) -> None:
-    """Stop a cluster's brokers and its metadata actor. The data stay, unless the cluster is ephemeral.
+    """Stop a cluster's brokers and its metadata actor. The data is kept, unless the cluster is ephemeral.
 
     Args:
-        name: name of the cluster.
-        force: stop even if clients are connected.
-        ignore: ids of clients that are ignored.
+        name: The name of the cluster.
+        force: Stop even if clients are connected.
+        ignore: The ids of clients whose connections do not prevent the stop.
 
     Raises:
-        NotRunning: no such cluster.
-        ClusterInUse: clients are connected.
+        NotRunning: No cluster with this name is running.
+        ClusterInUse: Clients are connected.
     """
     attach_ray()
     actor = metadata_actor(name)
@@ -316,10 +328,11 @@ def stop(name: str = "default", force: bool = False, ignore: tuple[str, ...] = (
 
 
 def options_of(name: str) -> StartOptions:
-    """What a running cluster was started with, to start it again in the same way.
+    """Return the options with which a running cluster was started, so that it can be restarted in the same
+    way.
 
     Raises:
-        NotRunning: no such cluster.
+        NotRunning: No cluster with this name is running.
     """
     attach_ray()
     spec: ClusterSpec = _call(metadata_actor(name), "spec", timeout=START_TIMEOUT_S)
@@ -334,24 +347,24 @@ def options_of(name: str) -> StartOptions:
 
 
 def data_dir_of(name: str) -> str | None:
-    """The data directory of a running cluster; None if the cluster is ephemeral.
+    """Return the data directory of a running cluster, or None if the cluster is ephemeral.
 
     Raises:
-        NotRunning: no such cluster.
+        NotRunning: No cluster with this name is running.
     """
     spec: ClusterSpec = _call(metadata_actor(name), "spec", timeout=START_TIMEOUT_S)
     return None if spec.ephemeral else spec.data_dir
 
 
 def plan(name: str, begin: bool) -> list[PlannedMove]:
-    """The moves that the controller of a cluster is going to make.
+    """Return the replica and leader moves that the cluster's controller plans to make.
 
     Args:
-        name: name of the cluster.
-        begin: let the controller begin at once.
+        name: The name of the cluster.
+        begin: Wake the controller, so that it starts the moves immediately.
 
     Raises:
-        NotRunning: no such cluster.
+        NotRunning: No cluster with this name is running.
     """
     attach_ray()
     with waiting_for(f"the controller of cluster {name!r}"):
@@ -360,10 +373,10 @@ def plan(name: str, begin: bool) -> list[PlannedMove]:
 
 
 def broker_actor(name: str, broker_id: int) -> Actor:
-    """The actor that hosts a broker.
+    """Return the actor that hosts a broker.
 
     Raises:
-        NotRunning: no such broker runs.
+        NotRunning: The broker is not running.
     """
     from raftlog.actors.broker import find_broker
 
@@ -374,10 +387,10 @@ def broker_actor(name: str, broker_id: int) -> Actor:
 
 
 def metadata_actor(name: str) -> Actor:
-    """The metadata actor of a cluster.
+    """Return the metadata actor of a cluster.
 
     Raises:
-        NotRunning: no such cluster.
+        NotRunning: No cluster with this name is running.
     """
     try:
         return ray.get_actor(metadata_name(name), namespace=NAMESPACE)
@@ -386,17 +399,20 @@ def metadata_actor(name: str) -> Actor:
 
 
 def _check_attached() -> None:
-    """Raise NotRunning unless this process is attached to Ray. A background thread that looks for a cluster
-    must not attach it: after the user has left one Ray cluster for another, Ray's next call would attach to
-    the old one again."""
+    """Raise NotRunning unless this process is attached to Ray.
+
+    Without this check, a Ray call from a background thread would attach the process automatically. If the
+    user has left one Ray cluster to join another, that would reconnect the process to the old cluster.
+    """
     if not ray.is_initialized():
         raise NotRunning("this process has left its Ray cluster")
 
 
 def _call(actor: Actor, method: str, *args: object, timeout: float) -> Any:
-    """Call a method of the metadata actor. Errors of raftlog are raised as they were raised there.
+    """Call a method of the metadata actor, and re-raise raftlog's errors without Ray's wrapper.
 
-    While Ray restarts the actor, the call is repeated: all of its methods may be called twice.
+    The call is retried while Ray restarts the actor. This is safe because all of the actor's methods are
+    idempotent.
     """
     deadline = time.monotonic() + timeout
     while True:
@@ -429,10 +445,10 @@ def _wait_until_name_is_free(name: str) -> None:
 
 
 def _init_ray() -> None:
-    """Attach to the Ray cluster of RAY_ADDRESS or of this machine. If neither exists, start a local one.
+    """Attach to the Ray cluster at RAY_ADDRESS or on this machine. If neither exists, start a local one.
 
     Raises:
-        NoRay: the cluster of RAY_ADDRESS does not answer.
+        NoRay: The Ray cluster at RAY_ADDRESS did not respond.
     """
     try:
         _attach()
@@ -441,19 +457,19 @@ def _init_ray() -> None:
             raise
     else:
         return
-    logger.info("no Ray cluster found: starting a local one")  # here, an error is not shown as a second one
+    logger.info("no Ray cluster found: starting a local one")  # outside `except`, so errors do not chain
     with waiting_for("a local Ray to start"):
         ray.init(address="local", include_dashboard=False)
 
 
 def attach_ray(log_to_driver: bool = True) -> None:
-    """Attach to the Ray cluster of RAY_ADDRESS or of this machine. Never start one.
+    """Attach to the Ray cluster at RAY_ADDRESS or on this machine, without ever starting one.
 
     Args:
-        log_to_driver: show the output of tasks and actors, also of the user's own.
+        log_to_driver: Show the output of tasks and actors, including the user's own.
 
     Raises:
-        NoRay: no Ray cluster runs, or it does not answer.
+        NoRay: No Ray cluster is running, or it did not respond.
     """
     if not ray.is_initialized():
         _attach(logging_level=logging.WARNING, log_to_driver=log_to_driver)
@@ -462,7 +478,9 @@ def attach_ray(log_to_driver: bool = True) -> None:
 
 
 def ray_address() -> str | None:
-    """The address of the Ray cluster to which this process is attached, or None."""
+    """Return the address of the Ray cluster to which this process is attached, or None if it is not
+    attached.
+    """
     if not ray.is_initialized():
         return None
     address: str = ray.get_runtime_context().gcs_address
@@ -470,16 +488,18 @@ def ray_address() -> str | None:
 
 
 def _wait_until_it_listens(address: str, who: str, patience_s: float) -> None:
-    """Wait a moment for the head of a Ray cluster, which may just restart. Ray itself goes on trying for many
-    minutes, without a word, if nothing is there, and Ctrl-C does not end that.
+    """Wait briefly for the head node of a Ray cluster to accept connections, in case it is restarting.
+
+    If nothing listens at the address, Ray itself would retry silently for many minutes, and Ctrl-C would not
+    interrupt it.
 
     Args:
-        address: "host:port".
-        who: what the error says about the address.
-        patience_s: for how long.
+        address: The head node's address, as "host:port".
+        who: How to describe the address in messages.
+        patience_s: How long to keep trying.
 
     Raises:
-        NoRay: nothing accepts connections there.
+        NoRay: Nothing accepts connections at the address.
     """
     host, _, port = address.rpartition(":")
     end = time.monotonic() + patience_s
@@ -496,7 +516,9 @@ def _wait_until_it_listens(address: str, who: str, patience_s: float) -> None:
 
 
 def _check_grpc(connection: socket.socket) -> None:
-    """Raise OSError if who listens there does not speak gRPC. Ray's usual port is that of Redis, too."""
+    """Raise OSError if the server does not speak gRPC. Ray's default port is also Redis's, so another program
+    may be listening.
+    """
     if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
         return
     connection.sendall(_HTTP2_HELLO)
@@ -506,14 +528,16 @@ def _check_grpc(connection: socket.socket) -> None:
 
 
 def _check_recorded() -> str | None:
-    """If Ray is going to connect to the cluster that it used last, wait for that one. Ray keeps its address
-    in a file, which stays when it is killed or the machine restarts.
+    """Find the address to which Ray will connect, and wait for it if it is only the most recently used one.
+
+    Ray keeps the address of its last cluster in a file, which remains after Ray is killed or the machine
+    reboots.
 
     Returns:
-        The address to which Ray is going to connect; None if there is none.
+        The address to which Ray will connect, or None if there is none.
 
     Raises:
-        NoRay: it does not answer.
+        NoRay: The most recently used Ray cluster did not respond.
     """
     try:
         from ray._private.services import find_bootstrap_address, find_gcs_addresses
@@ -540,7 +564,7 @@ def _attach(**settings: Any) -> None:
     try:
         with waiting_for("an answer of Ray" + (f" at RAY_ADDRESS={named}" if named else "")):
             ray.init(address="auto", **settings)
-    except (ConnectionError, AuthenticationError) as error:  # the second is the first from Ray 2.61 on
+    except (ConnectionError, AuthenticationError) as error:  # one is a subclass only from Ray 2.61 on
         if not found:
             raise NoRay("no Ray cluster runs here") from error
         where = f"RAY_ADDRESS={named}" if named else found
@@ -556,13 +580,16 @@ def _attach(**settings: Any) -> None:
 
 
 def _reason(error: BaseException | str) -> str:
-    """The last line of an error, because Ray Client puts the traceback of its server before it."""
+    """Return the last line of an error message, because Ray Client puts its server's traceback before it."""
     return next((line.strip() for line in reversed(str(error).splitlines()) if line.strip()), repr(error))
 
 
 def _is_ray_of_this_process() -> bool:
-    """Whether this process has started its own local Ray. No other machine takes part in it, so brokers need
-    not be reachable from others. Ray has no public API for this. If it cannot be determined, brokers bind to
-    their node's address."""
+    """Return whether this process has started its own local Ray cluster.
+
+    Such a cluster has no other machines, so its brokers can bind to the loopback address. Ray has no public
+    API for this. If the answer cannot be determined, the result is False, and brokers bind to their node's
+    address.
+    """
     node = internal("worker", "_global_node")
     return node is not None and bool(node.is_head())

@@ -10,12 +10,13 @@ from raftlog.telemetry.logs import configure
 
 
 def log_to_file(name: str, config: BrokerConfig) -> None:
-    """Let this process log to ``raftlog-<name>.log`` in the folder of Ray's log files on its node. Warnings
-    still go to stderr too, where Ray forwards them to the driver.
+    """Send this process's log to ``raftlog-<name>.log`` in Ray's log folder on this node.
+
+    Warnings also go to stderr, from where Ray forwards them to the driver.
 
     Args:
-        name: of the actor.
-        config: has the format and the level.
+        name: The name of the actor.
+        config: The settings that contain the log format and level.
     """
     folder = _folder()
     file = None if folder is None else folder / f"raftlog-{name.replace(':', '-')}.log"
@@ -23,8 +24,10 @@ def log_to_file(name: str, config: BrokerConfig) -> None:
 
 
 def _folder() -> Path | None:
-    """The folder of Ray's log files. Ray has no public API for it. If it cannot be found, everything is
-    logged to stderr, which Ray writes to a file of its own."""
+    """Return Ray's log folder on this node, or None if it cannot be found. Ray has no public API for this.
+
+    Without the folder, everything is logged to stderr, which Ray writes to a file of its own.
+    """
     node = internal("worker", "_global_node")
     ask = getattr(node, "get_logs_dir_path", None)
     if ask is None:

@@ -1,7 +1,7 @@
-"""The metadata actor, which runs a cluster.
+"""The metadata actor, which starts and supervises a cluster.
 
-To call the actor, Ray imports this module in each client's process. So it imports nothing of a broker:
-``metadata_host.py``, which does the work, is imported where the actor runs.
+Ray imports this module in every client process that calls the actor, so it must not import any broker code.
+The implementation is in ``metadata_host.py``, which is imported only in the actor's own process.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ if TYPE_CHECKING:
 
 
 class MetadataHost:
-    """The class of the actor. Its methods are those of :class:`raftlog.actors.metadata_host.ClusterHost`.
+    """The class of the metadata actor. Every method delegates to
+    :class:`raftlog.actors.metadata_host.ClusterHost`.
 
     Args:
-        spec: the cluster to run.
+        spec: The start arguments of the cluster to run.
     """
 
     def __init__(self, spec: ClusterSpec) -> None:

@@ -1,8 +1,8 @@
-"""What the metadata actor does: it founds or recovers a cluster, and runs its controller.
+"""Implements the metadata actor, which bootstraps or recovers a cluster and runs its controller.
 
-The actor is named, detached, pinned to the head node and restarted by Ray. It has no state that it could not
-find again: the cluster's identity is on the brokers' disks, topics and assignments are in the metadata Raft
-group, and running brokers are found by their names. Clients continue to produce and consume while it is down.
+The actor is named, detached, pinned to the head node and restarted by Ray. It can rediscover all of its
+state: the cluster's identity is on the brokers' disks, topics and assignments are in the metadata Raft group,
+and running brokers are found by their actor names. Clients continue to produce and consume while it is down.
 
 Ray restarts the actor with its original arguments, possibly months later and before most nodes are back.
 Decisions that may discard data therefore belong to the first attempt of the first process, which a user has
@@ -69,26 +69,30 @@ logger = logging.getLogger("raftlog.actors")
 
 
 _SAVE_PAUSES_S: Final = (0.0, 0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
-"""Before each try to save the cluster. Just after a start, or a failure, partitions still elect leaders."""
+"""The backoff before each attempt to save the cluster to the archive. Retries are needed because partitions
+may still be electing leaders after a start or a failure.
+"""
 _NAMING_TRIES: Final = 10
 _ORPHAN_S: Final = 2.0
-"""How long the actor of a stopped cluster waits for its caller to end it, who may have been interrupted."""
+"""How long the actor of a stopped cluster waits to be killed before it kills itself, in case its caller was
+interrupted.
+"""
 RETRY_S: Final = 5.0
-"""Delay after a failed start of the cluster."""
+"""The delay before a failed start of the cluster is retried."""
 
 
 class ClusterHost:
-    """Runs a cluster, in the process of the metadata actor.
+    """Starts and supervises a cluster from inside the metadata actor's process.
 
     Args:
-        spec: the cluster to run.
+        spec: The start arguments of the cluster to run.
     """
 
     def __init__(self, spec: ClusterSpec) -> None:
         log_to_file(metadata_name(spec.name), BrokerConfig.model_validate(spec.config))
         self._processes = RayBrokerProcesses(spec, self._wake_controller)
         self._data_nodes: dict[int, RayNode] = {}
-        """Broker id -> the node that had its data when the cluster was started."""
+        """Maps each broker id to the node that held its data when the cluster was started."""
         self._founding = False
         self._archive = ClusterArchive(self._processes)
         self._origin = Origin("", spec.data_dir)
@@ -114,8 +118,11 @@ class ClusterHost:
         self._started.add_done_callback(self._start_tried)
 
     def _start_tried(self, task: asyncio.Task[None]) -> None:
-        """Retry after a failure. If Ray has restarted this actor, there may be no caller who would try again,
-        and nodes may come back a little later."""
+        """Schedule another attempt if starting the cluster has failed.
+
+        If Ray has restarted this actor, there may be no caller to try again, and the nodes may return a
+        little later.
+        """
         _exit_on_bug(task)
         if not task.cancelled() and task.exception() is not None:
             logger.warning("cluster %s does not run yet: %s", self._processes.spec.name, task.exception())
@@ -128,14 +135,14 @@ class ClusterHost:
     # -- methods for clients ---------------------------------------------------------------------------------
 
     async def bootstrap(self, take_over: str = "") -> Bootstrap:
-        """How to connect to the cluster, once all brokers that can run do.
+        """Wait until every broker that can start is running, and return the information needed to connect.
 
         Args:
-            take_over: an archive of which a later start says that no other cluster uses it: do not wait to be
-                sure.
+            take_over: The URL of an archive that, according to a later ``start`` call, no other cluster uses.
+                A start that is waiting to confirm this stops waiting.
 
         Raises:
-            DataDirError, IncompatibleVersion, ConfigError: the cluster cannot be started.
+            DataDirError, IncompatibleVersion, ConfigError: The cluster cannot be started.
         """
         if take_over:
             self._archive.stop_waiting(take_over)
@@ -143,7 +150,7 @@ class ClusterHost:
         try:
             await asyncio.shield(self._started)
         except RaftlogError as error:
-            error.details["only_recovers"] = not is_requested  # see ``launch.start``
+            error.details["only_recovers"] = not is_requested  # read by ``launch._run``
             raise
         return self._bootstrap()
 
@@ -155,20 +162,20 @@ class ClusterHost:
         return Bootstrap(plan.cluster_name, plan.cluster_id, plan.secret, addresses, uses_tls=uses_tls)
 
     async def spec(self) -> ClusterSpec:
-        """The arguments with which the cluster was started, and what that waits for."""
+        """Return the cluster's start arguments, including what the start is currently waiting for."""
         return msgspec.structs.replace(self._processes.spec, waits_for=self._archive.waits_for)
 
     async def origin(self) -> Origin:
-        """How the cluster was started, once it runs."""
+        """Wait until the cluster is running, and return how it was started."""
         await asyncio.shield(self._started)
         return self._origin
 
     async def pid(self) -> int:
-        """The id of this actor's process."""
+        """Return the id of this actor's process."""
         return os.getpid()
 
     async def brokers(self) -> dict[int, BrokerInfo | str]:
-        """Broker id -> where it runs, or why it does not."""
+        """Return, by broker id, where each broker is running or the reason why it is not."""
         processes = self._processes
         return {
             broker_id: processes.running[broker_id][1]
@@ -178,13 +185,13 @@ class ClusterHost:
         }
 
     async def plan(self, begin: bool = False) -> list[PlannedMove]:
-        """The moves that the controller is going to make, in its order.
+        """Return the moves that the controller plans to make, most urgent first.
 
         Args:
-            begin: let the controller begin at once.
+            begin: Wake the controller, so that it starts the moves immediately.
 
         Raises:
-            RaftlogError: no broker has the metadata.
+            RaftlogError: The metadata could not be read from any broker.
         """
         await asyncio.shield(self._started)
         assert self._controller is not None, "it has begun"
@@ -197,11 +204,11 @@ class ClusterHost:
         """Stop every broker cleanly. The caller kills this actor afterwards.
 
         Args:
-            force: stop even if clients are connected.
-            ignore: ids of clients that are ignored, such as the caller's own.
+            force: Stop even if clients are connected, and without saving the cluster to its archive.
+            ignore: The ids of clients whose connections do not prevent the stop, such as the caller's own.
 
         Raises:
-            ClusterInUse: clients are connected; details: clients.
+            ClusterInUse: Clients are connected. The error's ``clients`` detail lists them.
         """
         async with self._stopping:
             if not self._is_stopped:
@@ -230,11 +237,12 @@ class ClusterHost:
             await asyncio.gather(*removals, return_exceptions=True)
 
     async def _save(self, ignore: tuple[str, ...]) -> None:
-        """Save the whole cluster in its archive, if it has one: its disks may be gone at the next start.
+        """Save the whole cluster to its archive, if it has one, because the disks may be gone at the next
+        start.
 
         Raises:
-            ClusterInUse: a client has come.
-            ArchiveUnavailable: that is not possible now. The cluster goes on.
+            ClusterInUse: A client has connected in the meantime.
+            ArchiveUnavailable: The cluster could not be saved. It keeps running.
         """
         processes, plan = self._processes, self._processes.plan
         url = await self._find_saved_archive()
@@ -265,10 +273,10 @@ class ClusterHost:
             ) from error
 
     async def _find_saved_archive(self) -> str:
-        """URL of the archive that the cluster has; empty: it has none.
+        """Return the URL of the archive that is recorded in the cluster's metadata, or "" if there is none.
 
         Raises:
-            ArchiveUnavailable: it was started with one, and does not use it yet.
+            ArchiveUnavailable: The cluster was started with an archive, but is not using it yet.
         """
         controller, wanted = self._controller, self._processes.spec.config.get("archive")
         if controller is None:
@@ -297,7 +305,7 @@ class ClusterHost:
         nodes = await processes.list_nodes()
         known: list[Known] = []
         archive = self._archive = ClusterArchive(processes)
-        if running:  # running brokers know the cluster; the controller probes the nodes for others
+        if running:  # adopt the running brokers; the controller later probes the nodes for the rest
             processes.plan = next(launch.plan for launch, _ in running.values())
             self._data_nodes = {
                 broker_id: nodes[info.node_id]
@@ -365,7 +373,7 @@ class ClusterHost:
 
     async def _plan(self, nodes: dict[str, RayNode], probes: list[NodeProbe]) -> ClusterPlan:
         logs = await self._processes.read_logs(probes)
-        nodes = {probe.node_id: nodes[probe.node_id] for probe in probes}  # others have gone meanwhile
+        nodes = {probe.node_id: nodes[probe.node_id] for probe in probes}  # drop nodes that have died
         has_archive = self._find_archive() is not None
         return plan_cluster(
             self._processes.spec,
@@ -377,8 +385,12 @@ class ClusterHost:
         )
 
     async def _let_clients_in(self) -> None:
-        """The process of this actor before may have died while it saved the cluster. The cluster goes on, and
-        what was saved must not count as its end."""
+        """Tell adopted brokers to accept clients again, in case the previous actor died while saving the
+        cluster.
+
+        The archive is claimed again first. The cluster is still running, so what was saved must not count as
+        its shutdown.
+        """
         processes = self._processes
         assert processes.plan is not None, "it has begun"
         while True:
@@ -422,8 +434,10 @@ class ClusterHost:
         return Controller(client, self._processes, policy)
 
     async def _adopt_running(self) -> dict[int, tuple[BrokerLaunch, BrokerInfo]]:
-        """Find brokers that run already, because this actor was restarted or replaced. Their data directory
-        and settings are valid, not those of the current call."""
+        """Find the brokers that are already running, because this actor was restarted or replaced.
+
+        Their data directory and settings override those in this actor's own arguments.
+        """
         processes = self._processes
         running: dict[int, tuple[BrokerLaunch, BrokerInfo]] = {}
         for broker_id in running_brokers(processes.spec.name):
@@ -435,7 +449,7 @@ class ClusterHost:
                 info: BrokerInfo = await asyncio.wait_for(actor.start.remote(), CALL_TIMEOUT_S)
             except (RayError, TimeoutError) as error:
                 logger.warning("broker %d of %s does not answer: %s", broker_id, processes.spec.name, error)
-                continue  # its node may have just died without Ray knowing yet
+                continue  # the broker's node may have just died without Ray having noticed
             running[broker_id] = launch, info
             processes.spec = msgspec.structs.replace(
                 processes.spec, data_dir=launch.data_dir, ephemeral=launch.ephemeral, config=launch.config
@@ -445,11 +459,13 @@ class ClusterHost:
     async def _leave_old_data(
         self, lost: MajorityLost, nodes: dict[str, RayNode], known: list[Known]
     ) -> None:
-        """A minority of the disks is left. If the user says so, and there is an archive, the cluster goes on
-        from that, and what is on the disks is set aside.
+        """Set aside the data on the surviving minority of disks, so that the cluster can be restored from its
+        archive.
+
+        This requires a usable archive, and the user must have passed ``take_over``.
 
         Raises:
-            DataDirError: it does not.
+            DataDirError: There is no usable archive, or ``take_over`` was not set.
         """
         bucket = self._find_archive()
         cut = None if bucket is None else await newest_readable_cut(bucket, lost.cluster_id)
@@ -470,15 +486,17 @@ class ClusterHost:
         await self._processes.set_aside(nodes, lost.cluster_id)
 
     def _find_archive(self) -> Bucket | None:
-        """The cluster's folder in the archive with which it is being started."""
+        """Return the cluster's folder in the archive that the start arguments name, or None if they name no
+        archive.
+        """
         return ClusterArchive(self._processes).named
 
     async def _probe_data_dirs(self, nodes: dict[str, RayNode]) -> list[NodeProbe]:
-        """The data that the nodes have in the directory that was named, or else in the cluster's previous
-        one.
+        """Probe the nodes for data in the specified directory or, if none was specified, in the cluster's
+        previous one.
 
         Raises:
-            DataNotFound: the cluster has run before, and its data are missing now.
+            DataNotFound: The cluster has run before, and its data is now missing.
         """
         processes, spec = self._processes, self._processes.spec
         probes = await processes.probe(nodes)
@@ -488,7 +506,7 @@ class ClusterHost:
         if spec.is_usual:
             try:
                 data_dir = choose_data_dir(spec.name, spec.data_dir, known)
-            except DataNotFound:  # only then the store is asked: disks may start without it
+            except DataNotFound:  # contact the archive only now, so that intact disks can start without it
                 bucket = self._find_archive()
                 if bucket is None or not await list_cuts(bucket):
                     raise
@@ -497,7 +515,8 @@ class ClusterHost:
                 processes.spec = msgspec.structs.replace(spec, data_dir=data_dir)
                 return await processes.probe(nodes)
         elif not any(probe.identities or probe.damaged for probe in probes):
-            # With a Ray of its own, a program's relative paths have always been those of its directory.
+            # If the program started its own Ray (``host`` is set), relative paths have always been resolved
+            # against the program's working directory, so only missing mounts are checked.
             check_named(spec.name, known, spec.data_dir if spec.host is None else "")
         return probes
 
@@ -514,8 +533,9 @@ def _end_this_actor() -> None:
 
 
 def _exit_on_bug(task: asyncio.Task[None]) -> None:
-    """End this process after an unexpected error, so that Ray restarts the actor. A RaftlogError is reported
-    to callers instead."""
+    """Exit the process after an unexpected error, so that Ray restarts the actor. A RaftlogError is reported
+    to callers instead.
+    """
     error = None if task.cancelled() else task.exception()
     if error is not None and not isinstance(error, RaftlogError):
         logger.critical("the metadata actor has failed", exc_info=error)

@@ -1,4 +1,4 @@
-"""Reads on each node what stopped brokers have of the metadata, before a cluster is started."""
+"""Reads the metadata logs of stopped brokers from each node's disk, before a cluster is started."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftlog.storage.real_disk import RealDisk
 
 
 def read_logs_here(data_dir: str, brokers: Collection[int]) -> dict[int, MetadataLog]:
-    """Broker id -> its log, for brokers whose data this node has."""
+    """Return the metadata log of each of these brokers, by broker id. Their data must be on this node."""
     return asyncio.run(_read_logs(data_dir, brokers))
 
 
@@ -30,4 +30,4 @@ async def _read_logs(data_dir: str, brokers: Collection[int]) -> dict[int, Metad
 
 
 read_logs: Final = ray.remote(read_logs_here)
-"""Runs on a node."""
+"""The Ray task that runs :func:`read_logs_here` on a given node."""

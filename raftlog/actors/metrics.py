@@ -18,36 +18,43 @@ from raftlog.telemetry.catalogue import ALL_TOGETHER, LATENCY_BOUNDARIES_S, Kind
 logger = logging.getLogger("raftlog.actors")
 
 REFRESH_EVERY: Final = 3
-"""Metrics that need I/O are refreshed with every third sample."""
+"""Metrics that need I/O are refreshed only once in this many samples."""
 
 SERIES_EVER_MAX: Final = 5000
-"""The most series of one metric that a process passes to Ray one by one."""
+"""The maximum number of distinct series per metric that a process ever reports to Ray. Further series are
+merged into one.
+"""
 
 _Instrument: TypeAlias = Counter | Gauge | Histogram
 _Series: TypeAlias = tuple[Metric, tuple[str, ...]]
-"""A metric, and the values of its tags."""
+"""Identifies a time series by its metric and the values of its tags."""
 
 
 class RayMetrics:
-    """Passes samples to Ray.
+    """Publishes metric samples through Ray's counters, gauges and histograms.
 
     Args:
-        tags: added to all metrics.
+        tags: Tags that are added to every metric.
     """
 
     def __init__(self, **tags: str) -> None:
         self._tags = tags
         self._instruments: dict[Metric, _Instrument] = {}
         self._totals: dict[_Series, float] = {}
-        """The totals of counters that were passed to Ray so far."""
+        """The last total reported for each counter series. Ray expects increments, which are computed from
+        these.
+        """
         self._series: dict[Metric, set[tuple[str, ...]]] = {}
-        """The tags of all series that Ray knows."""
+        """The tag values of every series that has been reported to Ray, by metric."""
         self._published_gauges: set[_Series] = set()
-        """Gauges of the last call, which Ray still exposes."""
+        """The gauge series that the previous call set to a non-zero value, which Ray still exposes."""
 
     def show(self, samples: Iterable[Sample]) -> None:
-        """Pass samples to Ray. A gauge that has no sample any more, for example because its group has another
-        coordinator now, is set to 0, or Ray would expose its last value forever."""
+        """Publish the samples to Ray.
+
+        A gauge that no longer has a sample, for example because its consumer group has moved to another
+        coordinator, is set to 0. Otherwise Ray would expose its last value forever.
+        """
         gauges: dict[_Series, float] = {}
         totals: dict[_Series, float] = {}
         for metric, values, tags in samples:
@@ -72,8 +79,11 @@ class RayMetrics:
                 del self._totals[metric, tags]
 
     def _known_as(self, metric: Metric, tags: tuple[str, ...]) -> tuple[str, ...]:
-        """The tags under which Ray gets the series. It keeps each in memory for as long as the process runs,
-        so after very many topics and groups the new ones share one."""
+        """Return the tag values under which to report a series to Ray.
+
+        Ray keeps every series in memory for the life of the process. Once a metric has reached the limit, all
+        of its new series therefore share one set of tags.
+        """
         known = self._series.setdefault(metric, set())
         if tags not in known:
             if len(known) >= SERIES_EVER_MAX:
@@ -86,13 +96,14 @@ class RayMetrics:
     ) -> None:
         before = self._totals.get((metric, tags))
         if before is not None and total < before:
-            before = 0.0  # a topic was created again, or a group has come back
-        # A series that folds others begins now: their values were passed one by one until now.
+            before = 0.0  # the counter was reset: a topic was recreated, or a group has returned
+        # A new aggregate series starts at 0, because its total so far was already reported in the individual
+        # series.
         increase = 0.0 if before is None and ALL_TOGETHER in tags else total - (before or 0)
         if increase > 0:
             counter.inc(increase, self._named(metric, known_as))
         elif before is None:
-            # A series has to begin with 0, or Prometheus does not see its first increase. inc() refuses 0.
+            # A series must start at 0, or Prometheus misses its first increase. inc() rejects 0.
             begin: Callable[..., None] | None = getattr(counter, "_record", None)
             if begin is not None:
                 begin(0, self._named(metric, known_as))
@@ -121,13 +132,14 @@ async def export(
     sample: Callable[[float], list[Sample]],
     refresh: Callable[[], Coroutine[Any, Any, None]] | None = None,
 ) -> None:
-    """Sample and export until cancelled. Errors are logged, because a broker must continue without metrics.
+    """Sample and export metrics until cancelled. Errors are only logged, because a broker must keep running
+    without metrics.
 
     Args:
-        metrics: receives the samples.
-        interval_s: interval of the samples.
-        sample: returns all samples. Its argument says how many seconds late the event loop calls it.
-        refresh: updates metrics that need I/O, before every third sample.
+        metrics: The destination of the samples.
+        interval_s: The time between samples.
+        sample: Returns all current samples. Its argument is the event loop's lag in seconds.
+        refresh: Updates the metrics that need I/O. It is called before every third sample.
     """
     loop = asyncio.get_running_loop()
     turn, due = 0, loop.time() + min(interval_s, 1.0)
@@ -139,6 +151,6 @@ async def export(
             if refresh is not None and turn % REFRESH_EVERY == 0:
                 await refresh()
             metrics.show(sample(max(late, 0.0)))
-        except Exception:  # whatever Ray or a sampler raises, only metrics are lost
+        except Exception:  # an error in Ray or in a sampler must cost only metrics
             logger.exception("metrics could not be exported")
         turn += 1

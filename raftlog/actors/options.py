@@ -7,12 +7,15 @@ from typing import Any, Final, TypeAlias
 
 NAMESPACE: Final = "raftlog"
 Actor: TypeAlias = Any
-"""A Ray actor handle. Ray types the result of ``.remote()`` as a union on which no method can be called."""
+"""A Ray actor handle. The type is Any because Ray types the result of ``.remote()`` as a union on which no
+method can be called.
+"""
 Ref: TypeAlias = Any
 """A Ray ObjectRef."""
 _MINIMAL_RESOURCES: Final = {"num_cpus": 0, "memory": 1}
-"""One byte of memory. The autoscaler considers a node idle if its actors reserve nothing, and if they reserve
-a fraction of a CPU, tasks that need a whole one do not get it."""
+"""The smallest useful reservation: one byte of memory. The autoscaler considers a node idle if its actors
+reserve nothing, while reserving a fraction of a CPU would block tasks that need the whole CPU.
+"""
 _HEAD_NODE_SHARE: Final = 0.001
 
 _ENVIRONMENT: Final = {
@@ -22,17 +25,17 @@ _ENVIRONMENT: Final = {
 
 
 def metadata_name(cluster: str) -> str:
-    """Name of the metadata actor."""
+    """Return the name of a cluster's metadata actor."""
     return f"{cluster}:metadata"
 
 
 def broker_name(cluster: str, broker_id: int) -> str:
-    """Name of a broker's actor."""
+    """Return the name of a broker's actor."""
     return f"{cluster}:broker-{broker_id}"
 
 
 def metadata_options(cluster: str) -> dict[str, Any]:
-    """The metadata actor runs on the head node and is restarted by Ray."""
+    """Return the Ray options of the metadata actor, which runs on the head node and is restarted by Ray."""
     return {
         "name": metadata_name(cluster),
         "namespace": NAMESPACE,
@@ -47,7 +50,9 @@ def metadata_options(cluster: str) -> dict[str, Any]:
 
 
 def broker_options(cluster: str, broker_id: int, node_id: str) -> dict[str, Any]:
-    """A broker runs on the node that has its data. The controller restarts it, not Ray."""
+    """Return the Ray options of a broker actor, which is pinned to the node with its data. The controller
+    restarts it, not Ray.
+    """
     return {
         "name": broker_name(cluster, broker_id),
         "namespace": NAMESPACE,
@@ -62,7 +67,7 @@ def broker_options(cluster: str, broker_id: int, node_id: str) -> dict[str, Any]
 
 
 def probe_options(node_id: str) -> dict[str, Any]:
-    """A short task on one node."""
+    """Return the Ray options of a short task on the given node."""
     return {"num_cpus": 0, "max_retries": 2, "label_selector": {"ray.io/node-id": node_id}}
 
 
@@ -72,17 +77,21 @@ def head_task_options() -> dict[str, Any]:
 
 
 def promises_options() -> dict[str, Any]:
-    """The promises actor belongs to one process of a job and ends with it."""
+    """Return the Ray options of the actor behind ``delivery.ref``, which belongs to one process and exits
+    with it.
+    """
     return {"num_cpus": 0, "max_restarts": 0, "max_task_retries": 0, "max_concurrency": 1000}
 
 
 def processor_options(kept_free: Collection[str] = ()) -> dict[str, Any]:
-    """Workers of ``log.process`` belong to the job and are restarted by Ray, because their work can be
-    repeated. They run user code, with its niceness.
+    """Return the Ray options of a ``log.process`` worker.
+
+    Workers belong to the job, and Ray restarts them, because their work can safely be repeated. They run user
+    code, so they keep Ray's default niceness.
 
     Args:
-        kept_free: ids of nodes without CPUs, on which no worker should run. Ray would place actors there that
-            reserve none.
+        kept_free: The ids of nodes without CPUs, on which no worker should run. Ray would otherwise place
+            workers there, because they reserve no CPU.
     """
     elsewhere = {"label_selector": {"ray.io/node-id": f"!in({','.join(kept_free)})"}} if kept_free else {}
     return {

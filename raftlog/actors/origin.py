@@ -1,4 +1,4 @@
-"""What a start says of a cluster."""
+"""The report that ``raftlog.start`` gives of how a cluster was started."""
 
 from __future__ import annotations
 
@@ -8,20 +8,28 @@ from raftlog.growing_struct import GrowingStruct
 
 
 class Origin(GrowingStruct, frozen=True):
-    """How a cluster was started, and where its data are."""
+    """Describes how a cluster was started, and where its data is."""
 
     how: str
-    """"founded", "recovered", "restored", or "adopted" if its brokers ran already."""
+    """One of "founded" (bootstrapped), "recovered" (from its disks), "restored" (from the archive), or
+    "adopted" (its brokers were already running).
+    """
     data_dir: str
-    """The data directory as it was given to every node."""
+    """The data directory as it was passed to every node, before variables are expanded."""
     others: list[str] = msgspec.field(default_factory=list)
-    """Directories with data of other clusters with the same name."""
+    """The directories that hold data of other clusters with the same name."""
     is_emptied: bool = False
-    """Whether it was founded where an earlier cluster with the same name had its data, which are gone."""
+    """True if an earlier cluster with the same name used this directory. After a bootstrap, this means that
+    its data is gone.
+    """
     warnings: list[str] = msgspec.field(default_factory=list)
-    """What its archive lacked, or why it runs without that."""
+    """Warnings about data that was missing from the archive, or about why the cluster runs without its
+    archive.
+    """
     share: tuple[int, int] | None = None
-    """(nodes with brokers, all nodes), if raftlog has chosen among them."""
+    """The number of nodes with brokers and the total number of nodes. Set only if raftlog chose a subset of a
+    large Ray cluster.
+    """
 
     _first_fields = 4
 
@@ -42,4 +50,4 @@ class Origin(GrowingStruct, frozen=True):
         return said
 
 
-Origin.__module__ = "raftlog.actors.metadata"  # where all releases find it when they unpickle one
+Origin.__module__ = "raftlog.actors.metadata"  # the path under which every release unpickles this class

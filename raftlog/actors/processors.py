@@ -1,7 +1,7 @@
-"""Implements ``log.process`` with several workers: Ray actors that are members of one consumer group.
+"""Implements ``log.process`` with several workers, which are Ray actors in one consumer group.
 
-Each actor runs the same loop that a single process would run. Ray restarts an actor that died. It has the
-same name again, so it fences its predecessor at once, and continues from the group's committed offsets. The
+Each actor runs the same loop that a single process would run. If an actor dies, Ray restarts it under the
+same member name, so it immediately fences its predecessor and resumes from the group's committed offsets. The
 actors belong to the job that started them.
 """
 
@@ -23,25 +23,25 @@ if TYPE_CHECKING:
     from raftlog.client.log import Log
 
 GRACE_S: Final = 5.0
-"""How much longer than the timeout of its work a call may take."""
+"""The extra time allowed for an actor call, beyond the timeout that is passed to the worker."""
 
 
 class ProcessorHost:
-    """The class of the actor: one worker."""
+    """Implements the actor of one ``log.process`` worker."""
 
     def __init__(self, log: Log, work: Work, function: Function) -> None:
         self._processing = log._start_work(work, function)
 
     def run(self) -> ProcessStats:
-        """Return when the loop has ended."""
+        """Wait until the processing loop has finished, and return its statistics."""
         return self._processing.wait()
 
     def stats(self) -> ProcessStats:
-        """What this worker has done since its last start."""
+        """Return this worker's statistics since it was last started."""
         return self._processing.stats
 
     def stop(self, timeout: float | None) -> ProcessStats:
-        """See :class:`raftlog.Processing`."""
+        """Stop the processing loop, and return its statistics. See :class:`raftlog.Processing`."""
         return self._processing.stop(timeout)
 
 
@@ -49,13 +49,13 @@ ProcessorActor: Any = ray.remote(ProcessorHost)
 
 
 class ActorProcessing(Processing):
-    """Workers of ``log.process`` in Ray actors.
+    """Runs the workers of ``log.process`` in Ray actors.
 
     Args:
-        log: of the cluster.
-        work: the work of each worker.
-        function: processes records; sent pickled to each worker.
-        workers: their number.
+        log: The handle of the cluster.
+        work: The topics, group and settings that every worker uses.
+        function: The user's function that processes records. It is pickled and sent to each worker.
+        workers: The number of workers.
     """
 
     def __init__(self, log: Log, work: Work, function: Function, workers: int) -> None:
@@ -71,20 +71,22 @@ class ActorProcessing(Processing):
 
     @property
     def stats(self) -> ProcessStats:
-        """See :class:`raftlog.Processing`. The work of workers that have died is not counted."""
+        """The combined statistics of all workers. Work done by a worker before it died is not counted."""
         if self._final is not None:
             return self._final
         return total(ray.get([actor.stats.remote() for actor in self.actors], timeout=STOP_S))
 
     def done(self) -> bool:
-        """See :class:`raftlog.Processing`."""
+        """Return whether all workers have finished. See :class:`raftlog.Processing`."""
         if self._final is not None:
             return True
         _, running = ray.wait(self._runs, num_returns=len(self._runs), timeout=0)
         return not running
 
     def wait(self, timeout: float | None = None) -> ProcessStats:
-        """See :class:`raftlog.Processing`."""
+        """Wait until all workers have finished, and return their statistics. See
+        :class:`raftlog.Processing`.
+        """
         if self._final is None:
             try:
                 self._final = total(ray.get(self._runs, timeout=timeout))
@@ -94,7 +96,7 @@ class ActorProcessing(Processing):
         return self._final
 
     def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
-        """See :class:`raftlog.Processing`."""
+        """Stop all workers, and return their statistics. See :class:`raftlog.Processing`."""
         if self._final is None:
             stopping = [actor.stop.remote(timeout) for actor in self.actors]
             try:
@@ -111,16 +113,16 @@ class ActorProcessing(Processing):
             try:
                 ray.kill(actor)
             except RayActorError:
-                continue  # it has ended already
+                continue  # the actor has already exited
 
 
 def process_in_actors(log: Log, work: Work, function: Function, workers: int) -> ActorProcessing:
-    """Start the workers. Initialises Ray if necessary."""
+    """Start the workers of ``log.process`` as Ray actors, initialising Ray if necessary."""
     if not ray.is_initialized():
         ray.init()
     return ActorProcessing(log, work, function, workers)
 
 
 def total(parts: Sequence[ProcessStats]) -> ProcessStats:
-    """The sum of the workers' statistics."""
+    """Add up the statistics of several workers."""
     return ProcessStats(*(sum(getattr(each, field.name) for each in parts) for field in fields(ProcessStats)))

@@ -1,12 +1,14 @@
 """Implements ``delivery.ref``: a Ray ObjectRef that resolves to a delivery's RecordMetadata.
 
-Refs of pending deliveries are results of a small *promises* actor of this process, never of a broker:
-hundreds of pending calls on an async actor starve all its other calls. Even here only one call per *batch* is
-pending. A record's ref is a call that takes the batch's outcome as its argument, and Ray keeps such a call at
-the caller until its argument exists. So 5,000 refs cost the actor a handful of pending calls.
+The refs of pending deliveries are results of calls to a small *promises* actor that belongs to this process.
+They never come from a broker, because hundreds of pending calls on an async actor starve all its other calls.
+Even on the promises actor, only one call per *batch* is pending. A record's ref is a call that takes the
+batch's outcome as its argument, and Ray holds such a call back in the caller until the argument exists. As a
+result, 5,000 refs cost the actor only a handful of pending calls.
 
-The producer's process owns the actor and the refs. If it is killed, waiting for a ref fails at once with
-Ray's OwnerDiedError. While it lives, it settles every batch within its delivery timeout.
+The producer's process owns the actor and the refs. If that process is killed, waiting for a ref fails
+immediately with Ray's OwnerDiedError. While it lives, the producer resolves every batch within its delivery
+timeout.
 """
 
 from __future__ import annotations
@@ -28,19 +30,24 @@ from raftlog.record.types import RecordMetadata
 
 
 class PromisesHost:
-    """The class of the actor. The producer reports the outcome of each batch once, and one call awaits it."""
+    """Implements the promises actor. The producer reports the outcome of each batch once, and one pending
+    call awaits it.
+    """
 
     def __init__(self) -> None:
         self._outcomes: dict[int, asyncio.Future[Any]] = {}
 
     def _future(self, batch: int) -> asyncio.Future[Any]:
-        # Calls of an async actor arrive in any order, so the first of the two creates the future.
+        # Calls to an async actor arrive in any order, so either `outcome` or `tell` may create the future.
         return self._outcomes.setdefault(batch, asyncio.get_running_loop().create_future())
 
     async def outcome(self, batch: int) -> Any:
-        """Wait for a batch's outcome: (topic, partition, base offset), or the error it failed with. The
-        producer settles every batch within its delivery timeout, and this actor ends with the producer's
-        process."""
+        """Wait for a batch's outcome, which is either (topic, partition, base offset) or the error with which
+        it failed.
+
+        No timeout is needed: the producer resolves every batch within its delivery timeout, and this actor
+        exits with the producer's process.
+        """
         try:
             return await self._future(batch)
         finally:
@@ -53,14 +60,16 @@ class PromisesHost:
             future.set_result(outcome)
 
     async def watch(self) -> None:
-        """Never return. The call fails when this actor ends, which tells its caller."""
+        """Block forever. Ray fails the call when this actor dies, which is how the caller detects the
+        death.
+        """
         await asyncio.Event().wait()
 
     def pick(self, outcome: Any, index: int, timestamp_ms: int) -> RecordMetadata:
-        """A record's metadata, from the outcome of its batch.
+        """Compute one record's metadata from the outcome of its batch.
 
         Raises:
-            RaftlogError: the error of the batch.
+            RaftlogError: The batch failed with this error.
         """
         if isinstance(outcome, RaftlogError):
             raise outcome
@@ -71,11 +80,13 @@ PromisesActor: Any = ray.remote(PromisesHost)
 
 
 class _Promises:
-    """The actor of this process, and the batches that have a pending call there."""
+    """Holds this process's promises actor, and the pending outcome ref of each batch."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        """Reentrant, because a signal handler may ask for a ref while its own thread does."""
+        """The lock is reentrant because a signal handler may request a ref while the interrupted thread holds
+        the lock.
+        """
         self.actor: Actor | None = None
         self._pid = 0
         self._job = ""
@@ -83,7 +94,7 @@ class _Promises:
         self._outcomes: weakref.WeakKeyDictionary[Completion, Ref] = weakref.WeakKeyDictionary()
 
     def ref(self, batch: Completion, index: int, timestamp_ms: int) -> Ref:
-        """The ref of a record."""
+        """Return an ObjectRef that resolves to the metadata of the record at ``index`` in the batch."""
         if not ray.is_initialized():
             raise NotRunning("delivery.ref is a Ray ObjectRef, and Ray is not initialised in this process")
         if batch.done and batch.error is None:
@@ -96,18 +107,20 @@ class _Promises:
                 batch.add_callback(lambda: actor.tell.remote(number, _outcome(batch)))
                 outcome = self._outcomes[batch] = actor.outcome.remote(
                     number
-                )  # last, in case of an interrupt
+                )  # stored last, so that an interrupt cannot cache a ref that never resolves
             return actor.pick.remote(outcome, index, timestamp_ms)
 
     def _current_actor(self) -> Actor:
-        """The actor of this process and this connection to Ray. Creates a new one if it was killed."""
+        """Return the promises actor for this process and Ray job, creating one if there is none or it has
+        died.
+        """
         job = ray.get_runtime_context().get_job_id()
         if self.actor is None or (self._pid, self._job) != (os.getpid(), job):
             actor = PromisesActor.options(**promises_options()).remote()
             self._outcomes.clear()
             actor.watch.remote().future().add_done_callback(lambda _: self._ended(actor))
             self._pid, self._job = os.getpid(), job
-            self.actor = actor  # last, in case of an interrupt
+            self.actor = actor  # set last, so that an interrupt cannot leave a half-initialised state
         return self.actor
 
     def _ended(self, actor: Actor) -> None:
@@ -135,5 +148,5 @@ delivery.ref_factory = _promises.ref
 
 
 def actor_of_this_process() -> Actor | None:
-    """The promises actor, if this process has asked for a ref."""
+    """Return this process's promises actor, or None if no ref has needed one."""
     return _promises.actor

@@ -1,4 +1,4 @@
-"""What raftlog uses of Ray without a public API. Each part of such a name may be gone in the next release."""
+"""Gives safe access to Ray's private API, any part of which may disappear in the next Ray release."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import ray
 
 
 def internal(*names: str) -> Any:
-    """``ray._private.<names>``; None if there is no such thing."""
+    """Return ``ray._private.<names>``, or None if any part of that path does not exist."""
     found: Any = ray
     for name in ("_private", *names):
         found = getattr(found, name, None)

@@ -18,7 +18,7 @@ from raftlog.errors import ConfigError
 
 
 class StartDirectory(NamedTuple):
-    """Where a cluster is to keep its data."""
+    """The data directory chosen for a start, and how it relates to the default directory."""
 
     data_dir: str
     usual_dir: str
@@ -59,7 +59,10 @@ def _defaults(cluster: str) -> tuple[str, str, str]:
 
 
 def _absolute(data_dir: str | Path, *, is_remote: bool) -> str:
-    """Anchor a relative path in the caller's directory. A broker's own is Ray's cache of the job's code."""
+    """Resolve a relative path against the caller's working directory.
+
+    A broker must not resolve the path itself, because its working directory is Ray's cache of the job's code.
+    """
     text = str(data_dir)
     if os.path.isabs(text) or text.startswith(("~", "$")):
         return text  # each node expands it, and rejects a result that is not absolute

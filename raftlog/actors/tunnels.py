@@ -1,5 +1,6 @@
-"""Connects to brokers through calls of their actors (``raftlog.net.tunnel``), for clients that can reach no
-port."""
+"""Connects to brokers through Ray actor calls, for clients that cannot reach the brokers' ports. See
+``raftlog.net.tunnel``.
+"""
 
 from __future__ import annotations
 
@@ -20,17 +21,17 @@ from raftlog.net.network import StreamProtocol, ignore_exception
 from raftlog.net.tunnel_dial import dial
 
 INFO_TIMEOUT_S: Final = 2.0
-"""How long to wait for the actors' answers."""
+"""How long to wait for the broker actors to report their addresses."""
 
 
 class ActorTunnels:
-    """Opens connections to the brokers of a cluster, identified by their addresses in the metadata, through
-    their actors.
+    """Opens connections to a cluster's brokers through their actors. Brokers are identified by their
+    addresses in the metadata.
 
-    For one event loop.
+    An instance must be used from a single event loop.
 
     Args:
-        cluster: name of the cluster.
+        cluster: The name of the cluster.
     """
 
     def __init__(self, cluster: str) -> None:
@@ -39,10 +40,10 @@ class ActorTunnels:
         self._refresh_task: asyncio.Task[None] | None = None
 
     async def addresses(self) -> list[Address]:
-        """The addresses of the brokers whose actors answer now.
+        """Return the addresses of the brokers whose actors currently respond.
 
         Raises:
-            NoRay: this process is not attached to Ray, and no Ray cluster runs here.
+            NoRay: This process is not attached to Ray, and no Ray cluster is running on this machine.
         """
         await self._refresh()
         return list(self._actors)
@@ -53,8 +54,8 @@ class ActorTunnels:
         """Connect to a broker, like ``Network.connect``.
 
         Raises:
-            ConnectionLost: no actor has a broker at this address, or it does not answer.
-            NoRay: as :meth:`addresses`.
+            ConnectionLost: No actor hosts a broker at this address, or the actor did not respond.
+            NoRay: This process is not attached to Ray, and no Ray cluster is running on this machine.
         """
         address = host, port
         known = self._actors.get(address)
@@ -67,7 +68,7 @@ class ActorTunnels:
         try:
             return await dial(partial(_call, known), protocol_factory, peer, timeout=timeout)
         except ConnectionLost:
-            self._actors.pop(address, None)  # another actor may have replaced it
+            self._actors.pop(address, None)  # forget the actor, because a new one may have replaced it
             raise
 
     async def _refresh(self) -> None:
@@ -81,7 +82,7 @@ class ActorTunnels:
 
 
 def _find_actors(cluster: str) -> dict[Address, Actor]:
-    """The actors that answer, by the addresses of their brokers. Blocks."""
+    """Return the broker actors that respond, by broker address. This function blocks."""
     attach_ray()
     asked = {
         actor.info.remote(): actor
@@ -95,7 +96,7 @@ def _find_actors(cluster: str) -> dict[Address, Actor]:
     for ref in answered:
         try:
             info = ray.get(ref)
-        except RayError:  # it has just died
+        except RayError:  # the actor has just died
             continue
         if info is not None:
             _, host, port = info.address

@@ -1,4 +1,4 @@
-"""Says what a call waits for if that takes long, so that nobody takes it for stuck."""
+"""Tells the user what a slow call is waiting for, so that it does not appear to hang."""
 
 from __future__ import annotations
 
@@ -13,18 +13,21 @@ _NEXT_S: Final = 30.0
 
 
 def _log(text: str) -> None:
-    """Print it like Ray's own messages about its start."""
+    """Log the text through Ray's logger, so that it looks like Ray's own startup messages."""
     logging.getLogger("ray.raftlog").warning("%s", text)
 
 
 tell: Callable[[str], None] = _log
-"""Prints a line. The ``raftlog`` command has its own."""
+"""The function that prints a progress message. The ``raftlog`` command replaces it with its own."""
 
 
 @contextmanager
 def waiting_for(what: str | Callable[[], str]) -> Iterator[None]:
-    """If the block takes longer than FIRST_S, say that it waits for this; then now and then for how long.
-    ``what`` may be a function that knows it at that moment."""
+    """Print "waiting for <what>" if the block takes longer than FIRST_S, and then periodically with the
+    elapsed time.
+
+    ``what`` may be a function that returns the current description.
+    """
     ended = threading.Event()
 
     def watch() -> None:

@@ -46,10 +46,11 @@ class WorkerGroups:
         self._read_at = -math.inf
 
     async def of(self, hosts: Mapping[str, str]) -> Mapping[str, WorkerGroup | None]:
-        """Return node id -> its group, or None for a node that no autoscaler manages.
+        """Return the worker group of each node, by node id. The group is None if no autoscaler manages the
+        node.
 
         Args:
-            hosts: Node id -> IP address, for the nodes to look up.
+            hosts: The IP address of each node to look up, by node id.
         """
         now = asyncio.get_running_loop().time()
         if hosts.keys() - self._groups.keys() or now - self._read_at >= _REFRESH_S:
@@ -110,7 +111,9 @@ def _monitor_config_path(gcs_address: str, processes: Path = Path("/proc")) -> P
 
 
 def _node_types(hosts: Mapping[str, str]) -> dict[str, str]:
-    """Return node id -> the name of its worker group. The name is empty for a node that was added by hand."""
+    """Return the name of each node's worker group, by node id. The name is empty for a node that was added by
+    hand.
+    """
     from ray.autoscaler.v2.sdk import get_cluster_resource_state
 
     gcs = internal("worker", "global_worker", "gcs_client")

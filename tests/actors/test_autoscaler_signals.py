@@ -1,4 +1,4 @@
-"""How raftlog reads Ray's drains and its autoscaler's configuration."""
+"""Tests how raftlog interprets Ray's node drains and reads the autoscaler's configuration."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""How raftlog finds and creates data directories on Ray's nodes, without Ray; and a metadata actor that
-starts before the nodes."""
+"""Tests, without Ray, how data directories are found and created on nodes, and a metadata actor that starts
+before its nodes.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ from simulator.loop import SimLoop
 
 @pytest.fixture
 def folders(tmp_path: Path) -> Path:
-    """The data of brokers 0 and 1."""
+    """Create a data directory that contains the bootstrapped folders of brokers 0 and 1."""
 
     async def make() -> None:
         plan = FoundingPlan.new("c", [0, 1])
@@ -54,7 +55,7 @@ def test_a_damaged_identity_hides_no_other(folders: Path) -> None:
 def test_brokers_join_in_one_directory_one_after_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two nodes may see the same one, and a task that was given up may go on."""
+    """Joins can overlap, because two nodes may share a directory and a timed-out task may keep running."""
     plan = JoiningPlan("id", "c", b"s" * 32, ())
     ids: dict[bytes, int] = {}
     join: Any = broker.join_cluster

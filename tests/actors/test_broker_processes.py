@@ -1,4 +1,4 @@
-"""Brokers as Ray actors, as the controller starts and stops them; with fake actors in virtual time."""
+"""Tests how the controller starts and stops broker actors, using fake actors in virtual time."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NODE = RayNode("node", "192.0.2.1", "")
 
 
 class Call:
-    """A method of an actor; it takes a while, whether or not anybody waits."""
+    """A fake actor method that takes a fixed time, whether or not the caller waits for it."""
 
     def __init__(self, seconds: float, answer: object = None) -> None:
         self.seconds = seconds
@@ -40,7 +40,7 @@ class Call:
 
 
 class FakeBroker:
-    """An actor of a broker."""
+    """A fake broker actor."""
 
     def __init__(self) -> None:
         self.has_data = Call(0.1, True)
@@ -51,7 +51,7 @@ class FakeBroker:
 
 @pytest.fixture
 def actors(monkeypatch: pytest.MonkeyPatch) -> dict[int, FakeBroker]:
-    """Those that Ray has, by the broker's id."""
+    """Replace Ray with fakes, and return the existing broker actors by broker id."""
     there: dict[int, FakeBroker] = {}
 
     def kill(actor: FakeBroker) -> None:
@@ -90,7 +90,7 @@ def test_a_broker_may_take_long_to_start_as_long_as_it_works(
 ) -> None:
     class Progress(Call):
         def remote(self, *_: object) -> asyncio.Future[object]:
-            share = 1.0 if is_busy else 0.4 / CALL_TIMEOUT_S  # what Ray uses in a process without work
+            share = 1.0 if is_busy else 0.4 / CALL_TIMEOUT_S  # the CPU usage of an idle Ray worker
             self.answer = ("3 of 9 replicas are recovered", asyncio.get_running_loop().time() * share)
             return super().remote()
 
@@ -120,7 +120,7 @@ def test_a_broker_may_take_long_to_start_as_long_as_it_works(
 def test_a_process_that_takes_long_to_begin_is_not_killed_for_it(
     actors: dict[int, FakeBroker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a busy node the next one would take as long: no broker would ever start again."""
+    """On a busy node a replacement process would be just as slow, so no broker would ever start."""
     started: list[int] = []
     monkeypatch.setattr(
         RayBrokerProcesses, "add_running", lambda _, broker_id, *__: started.append(broker_id)
@@ -156,8 +156,11 @@ def test_an_actor_that_is_not_placed_is_named_and_does_not_stay(
 def test_who_cannot_be_placed_yet_is_being_started_and_who_fails_then_is_not(
     actors: dict[int, FakeBroker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ray takes a node that died for alive for a while. A broker that came back with its disk meanwhile was
-    taken for away all that time, and on a slow machine got a second broker beside it."""
+    """Ray lists a dead node as alive for a while, which delays the new actor of a broker that has returned
+    with its disk.
+
+    Such a broker used to count as away during that delay, so on a slow machine its node got a second broker.
+    """
     make, loop, held_for = RayBrokerProcesses.create_actor, SimLoop(1), 20.0
     begin, fails_after = loop.time(), held_for + 2 * CALL_TIMEOUT_S
 
@@ -171,7 +174,7 @@ def test_who_cannot_be_placed_yet_is_being_started_and_who_fails_then_is_not(
     monkeypatch.setattr(RayBrokerProcesses, "create_actor", place)
 
     async def look_on() -> dict[float, bool]:
-        """After how many seconds -> whether the broker is being started."""
+        """Poll repeatedly, and return whether the broker counted as starting, by elapsed seconds."""
         mine = RayBrokerProcesses(ClusterSpec("c", 1, "data"), wake=lambda: None)
         mine.add_data(0, NODE.node_id)
         seen = {}
@@ -192,7 +195,7 @@ def test_who_cannot_be_placed_yet_is_being_started_and_who_fails_then_is_not(
 def test_a_node_whose_data_cannot_be_read_says_why(
     is_head: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The head's own node is looked at without a task, which would need a process."""
+    """The head node is probed in a thread and other nodes in a Ray task, so both paths are tested."""
 
     class Task:
         def remote(self, *where: str) -> asyncio.Future[NodeProbe]:

@@ -1,4 +1,4 @@
-"""A start without disks that waits for the cluster before, and a later start that ends the wait."""
+"""Tests that a start with ``take_over`` ends an earlier start's wait for the archive's previous cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which data directory a start without ``data_dir`` uses: what nodes remember, and what is chosen from it."""
+"""Tests how nodes record data directories, and how a start without ``data_dir`` chooses among them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ USUAL = "/usual"
 
 @pytest.fixture(autouse=True)
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A node with notes of its own, on which nothing is temporary and time passes."""
+    """Set up a node with its own state folder and a fake advancing clock, on which no path counts as
+    temporary.
+    """
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(data_dirs, "_is_temporary", lambda _: False)
     times = iter(range(1_000, 100_000))
@@ -41,7 +43,9 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def run_on(data_dir: str | Path, cluster: str = "c", cluster_id: str = "") -> str:
-    """A broker of a cluster starts in a directory, and founds it if it has to; the cluster's id."""
+    """Simulate a broker starting in a directory, bootstrapping it if necessary, and return the
+    cluster's id.
+    """
 
     async def make() -> str:
         disk = RealDisk(data_dirs.resolve_data_dir(str(data_dir)) / "broker-0")
@@ -127,13 +131,13 @@ def test_what_took_the_place_of_the_data_is_not_taken_for_them(node: Path) -> No
 
 
 def test_a_volume_that_is_not_mounted(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its mount point is an empty directory of another device then."""
+    """When a disk is not mounted, its mount point is just an empty directory on the parent file system."""
     mounts = {str(node / "disk"), "/"}
     monkeypatch.setattr(os.path, "ismount", lambda path: str(path) in mounts)
     run_on(node / "disk" / "data")
     shutil.rmtree(node / "disk" / "data")
     assert [each.state for each in recorded_data_dirs("c", USUAL)] == [State.GONE]
-    check_named("c", recorded_data_dirs("c", str(node / "disk" / "data")))  # removed by who names it
+    check_named("c", recorded_data_dirs("c", str(node / "disk" / "data")))  # the user deleted the data
     mounts.remove(str(node / "disk"))
     with pytest.raises(DataNotFound, match=f"mounted at {node}/disk is missing: mount it"):
         chosen()
@@ -168,7 +172,7 @@ def test_what_was_in_a_temporary_folder_goes_with_it(node: Path, monkeypatch: py
 
 
 def test_notes_are_hints(node: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A node whose notes are damaged, or that cannot keep any, runs brokers all the same."""
+    """A node still runs brokers if its records of data directories are damaged or cannot be written."""
     run_on(node / "a")
     (note,) = (node / "state" / "clusters").glob("*.json")
     note.write_bytes(b"{")

@@ -1,4 +1,6 @@
-"""A cluster on Ray with a port for Kafka clients. Ray's part runs here, without Ray."""
+"""Tests the broker actor's listener for Kafka clients. The actor's class runs in this process, without
+Ray.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ from tests.published.waiting import until
 
 @pytest.fixture
 def taken() -> Iterator[int]:
-    """A port at which something else listens."""
+    """Yield a port on which another socket is already listening."""
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
@@ -32,7 +34,7 @@ def taken() -> Iterator[int]:
 
 @pytest.fixture
 def launch(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
-    """Makes the arguments of the only broker of a cluster."""
+    """Return a function that builds the actor arguments for the only broker of a cluster."""
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(broker, "log_to_file", lambda *_: None)
     monkeypatch.setattr(broker.ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "n"))
@@ -46,7 +48,7 @@ def launch(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
 
 
 async def serve(launch: broker.BrokerLaunch) -> tuple[str, int]:
-    """Start a broker, ask it as a Kafka client, and return (host, port) as it tells clients."""
+    """Start a broker, and return the (host, port) that it advertises to a Kafka client."""
     host = broker.BrokerHost(launch)
     await host.found()
     await host.start()
@@ -95,7 +97,7 @@ def test_missing_packages_are_named_before_anything_starts(monkeypatch: pytest.M
 
 
 def test_kafka_clients_are_named_as_users_of_a_cluster(launch: Any) -> None:
-    """`raftlog shutdown` refuses while there are some."""
+    """`raftlog shutdown` must not stop a cluster while Kafka clients are connected."""
 
     async def connect() -> list[str]:
         host = broker.BrokerHost(launch(kafka_port=0))
@@ -116,7 +118,7 @@ def test_kafka_clients_are_named_as_users_of_a_cluster(launch: Any) -> None:
 
 
 def test_a_running_cluster_keeps_its_port() -> None:
-    """`raftlog.start` warns of what it says."""
+    """`raftlog.start` warns about the settings that ``unlike`` returns."""
 
     def spec(**config: object) -> ClusterSpec:
         return ClusterSpec("c", 1, "/usual", config=config)

@@ -1,4 +1,4 @@
-"""How a process connects to Ray if its program has not done so."""
+"""Tests how raftlog connects to Ray if the user's program has not done so."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ from raftlog.errors import DataDirLocked, NoRay, NotRunning
 
 @pytest.fixture
 def told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[dict[str, Any]]:
-    """What ``ray.init`` was called with; there is no Ray."""
+    """Make ``ray.init`` fail as if Ray were not running, and return the list of arguments that it is called
+    with.
+    """
     calls: list[dict[str, Any]] = []
 
     def init(**settings: Any) -> None:
@@ -56,7 +58,7 @@ def test_the_users_job_stays_as_ray_makes_it(told: list[dict[str, Any]]) -> None
 
 
 def test_a_ray_that_does_not_start_has_one_error(told: list[dict[str, Any]]) -> None:
-    """And not also that none ran before."""
+    """The error must not be chained to the earlier "no Ray cluster is running" error."""
     with pytest.raises(ConnectionError, match="not in this test") as caught:
         raftlog.start()
     assert told[-1]["address"] == "local"
@@ -64,7 +66,7 @@ def test_a_ray_that_does_not_start_has_one_error(told: list[dict[str, Any]]) -> 
 
 
 def test_who_finds_the_data_in_use_hears_of_another_directory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As with two scripts that run at once, each with a Ray of its own."""
+    """The directory is locked when two scripts run at once, each with its own local Ray."""
 
     def refuse(*_: Any, **__: Any) -> None:
         raise DataDirLocked("process 7 uses this directory")
@@ -88,7 +90,7 @@ def test_a_command_is_silent_about_what_actors_print(told: list[dict[str, Any]])
 def test_a_ray_address_at_which_nothing_listens(
     told: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ray itself would go on trying for many minutes, without a word."""
+    """Ray itself would retry silently for many minutes."""
     monkeypatch.setattr(launch, "_HEAD_TIMEOUT_S", 0.01)
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
@@ -110,7 +112,7 @@ def test_a_ray_address_at_which_nothing_listens(
 
 @contextmanager
 def answering(server: socket.socket, answer: bytes) -> Iterator[None]:
-    """Send this to whoever connects."""
+    """Send ``answer`` to every client that connects to the server."""
     ended = threading.Event()
 
     def serve() -> None:
@@ -135,7 +137,9 @@ def answering(server: socket.socket, answer: bytes) -> Iterator[None]:
 def test_the_ray_that_ran_last_was_killed(
     told: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Its address stays in a file. Ray itself would go on trying there for many minutes, without a word."""
+    """The dead cluster's address remains in a file, and Ray itself would retry it silently for many
+    minutes.
+    """
     file = tmp_path / "ray" / "ray_current_cluster"
     file.parent.mkdir()
     with socket.socket() as silent:
@@ -157,7 +161,7 @@ def test_the_ray_that_ran_last_was_killed(
 def test_the_ray_that_ran_last_was_on_another_machine(
     told: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """It may be restarting, and it is said that this is waited for."""
+    """A remote head node may be restarting, so raftlog waits for it and tells the user."""
     monkeypatch.setattr(waiting, "FIRST_S", 0.001)
     monkeypatch.setattr(launch, "is_of_this_machine", lambda _: False)
     (tmp_path / "ray").mkdir()
@@ -176,7 +180,7 @@ def test_the_ray_that_ran_last_was_on_another_machine(
         with ThreadPoolExecutor() as others:
             waits = others.submit(raftlog.connect, "nobody")
             assert is_told.wait(60)
-            silent.listen()  # it is back
+            silent.listen()  # the head node is back
             with answering(silent, launch._HTTP2_SETTINGS), pytest.raises(NoRay, match="does not answer"):
                 waits.result()
     assert said[0] == (
@@ -236,7 +240,7 @@ def test_who_looks_for_a_cluster_does_not_import_brokers() -> None:
 
 
 def test_a_server_of_grpc_is_taken_for_ray() -> None:
-    """Ray's head is one; it greets before it is asked anything."""
+    """Ray's head node is a gRPC server, which sends its SETTINGS frame without waiting for a request."""
     grpc = pytest.importorskip("grpc")
     with ThreadPoolExecutor(1) as workers:
         server = grpc.server(workers)
@@ -249,7 +253,7 @@ def test_a_server_of_grpc_is_taken_for_ray() -> None:
 
 
 def test_a_missing_token_is_no_bug(told: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Below Ray 2.61 its AuthenticationError is no ConnectionError."""
+    """Before Ray 2.61, AuthenticationError is not a subclass of ConnectionError."""
 
     class OlderError(ray.exceptions.RayError):
         message = "Token authentication is enabled but no authentication token was found"

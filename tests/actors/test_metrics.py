@@ -1,4 +1,4 @@
-"""How samples become Ray's metrics, with fake instruments."""
+"""Tests how samples are published as Ray metrics, using fake counters, gauges and histograms."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from raftlog.telemetry.catalogue import ALL_TOGETHER, Kind, Metric, Sample
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # Ray warns about itself while it is imported
+pytestmark = pytest.mark.filterwarnings("ignore")  # importing Ray emits warnings about Ray's own code
 
 SENT = Metric("raftlog_sent_total", Kind.COUNTER, "Sent.", ("topic",))
 LAG = Metric("raftlog_lag_records", Kind.GAUGE, "Lag.", ("group",))
@@ -19,7 +19,7 @@ WAIT = Metric("raftlog_wait_seconds", Kind.HISTOGRAM, "Waiting.")
 
 
 class Instrument:
-    """Stands for any of Ray's."""
+    """The base class of the fake Ray metrics, which records every reported value."""
 
     told: list[tuple[str, float, dict[str, str]]]
 
@@ -50,7 +50,7 @@ class FakeHistogram(Instrument):
 
 @pytest.fixture
 def told(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, float, dict[str, str]]]]:
-    """All that Ray is told."""
+    """Install the fake metrics, and return the list of (name, value, tags) that are reported to them."""
     from raftlog.actors import metrics
 
     Instrument.told = []

@@ -1,4 +1,4 @@
-"""The options of raftlog's Ray actors."""
+"""Tests the Ray options of raftlog's actors."""
 
 from __future__ import annotations
 

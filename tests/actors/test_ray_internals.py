@@ -1,4 +1,4 @@
-"""A release of Ray may lack any of its private names."""
+"""Tests that raftlog keeps working if a Ray release lacks the private names that it uses."""
 
 from __future__ import annotations
 

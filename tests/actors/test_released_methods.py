@@ -1,6 +1,9 @@
-"""In a rolling upgrade the new release loads Ray's pickles of the old actors' classes, which name each
-method, and old programs load those of the new ones. If a method is unknown, Ray refuses every call with
-arguments."""
+"""Checks that the actors keep the methods that released versions expect.
+
+During a rolling upgrade, the new release loads Ray's pickles of the old actor classes, and old programs load
+those of the new classes. Each pickle names every method. If one method is unknown, Ray rejects every call
+that has arguments.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clusters that were made smaller and larger start again from the disks that are left."""
+"""Tests that a cluster which was scaled down or up can restart from its remaining disks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ POLICY = Policy(replace_after_ms=3_000, brokers=0)
 
 
 class Scaled:
-    """A simulated cluster with a controller, a topic, groups and transactions, whose nodes come and go."""
+    """A simulated cluster whose nodes come and go, with a controller, a topic, consumer groups and
+    transactions.
+    """
 
     def __init__(self, brokers: int, replication: int) -> None:
         config = BrokerConfig(internal_partitions=2, preferred_leader_after_ms=200)
@@ -40,7 +42,7 @@ class Scaled:
         self.topics = 0
         self.written: list[bytes] = []
         self.stopped: dict[int, SimDisk] = {}
-        """The disks of nodes that are not there."""
+        """The disks of the nodes that have been removed, by broker id."""
         self.create_topic(replication)
         first = self.cluster.brokers[0]
         self.cluster.run(first.internal_topics.ensure(COORDINATOR_TOPICS), node=broker_name(0))
@@ -56,13 +58,15 @@ class Scaled:
         return self.cluster.run(ask(), node="admin", seconds=120.0)
 
     def create_topic(self, replication: int = 1) -> None:
-        """Change the metadata, which needs their majority."""
+        """Create a new topic, which proves that the metadata group has a majority."""
         self.topics += 1
         name = f"t{self.topics}"
         self.ask(lambda admin: admin.create_topic(name, 4, replication, None, False, 60.0))
 
     def write_and_read(self) -> None:
-        """Each partition of the first topic takes a record, and has all earlier ones. So has a group."""
+        """Write a record to each partition of the first topic, and check that a consumer group and a full
+        read see the expected records.
+        """
 
         async def work() -> list[bytes | None]:
             async with aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client("app")) as log:
@@ -79,7 +83,7 @@ class Scaled:
         assert sorted(self.cluster.run(work(), node="app", seconds=120.0)) == sorted(self.written)
 
     def drain(self, brokers: Collection[int]) -> None:
-        """As the manual says: drain, and stop each node as soon as it is shown with 0 replicas."""
+        """Drain brokers as the manual describes, stopping each node as soon as it shows 0 replicas."""
 
         async def until_one_is_empty(admin: Admin) -> list[int]:
             while True:
@@ -107,13 +111,15 @@ class Scaled:
         )
 
     def end(self, *, power_cut: bool) -> None:
-        """Stop all at once."""
+        """Stop the controller and all brokers at once, either cleanly or by a power failure."""
         self.mover.kill_controllers()
         for broker_id in list(self.cluster.brokers):
             (self.cluster.cut_power if power_cut else self.cluster.stop_broker)(broker_id)
 
     def start(self) -> list[int]:
-        """Start what the plan names, and return that. Everything works again."""
+        """Start the brokers that the plan selects, check that the metadata is writable, and return
+        their ids.
+        """
         started = self.plan()
         for broker_id in started:
             self.cluster.start_broker(broker_id)
@@ -125,13 +131,14 @@ class Scaled:
         return started
 
     def plan(self, only: Collection[int] | None = None) -> list[int]:
-        """The brokers that a start would start.
+        """Return the ids of the brokers that ``raftlog.start`` would start.
 
         Args:
-            only: the disks that are there; None: all that were not put away.
+            only: The brokers whose disks are available. If None, all disks that were not removed are
+                available.
 
         Raises:
-            MajorityLost: none.
+            MajorityLost: The disks do not form a majority.
         """
         nodes, probes, logs = {}, [], {}
         for broker_id in self.cluster.disks if only is None else only:
@@ -143,7 +150,7 @@ class Scaled:
         return sorted(plan_cluster(SPEC, nodes, probes, logs, has_archive=False).nodes)
 
     def can_start(self, only: Collection[int]) -> bool:
-        """Whether these disks are enough."""
+        """Return whether the cluster could start from only these brokers' disks."""
         try:
             return bool(self.plan(only))
         except MajorityLost:
@@ -151,7 +158,7 @@ class Scaled:
 
 
 def is_recovery_due(world: Scaled, disks: Collection[int]) -> bool:
-    """What `raftlog recover` finds on these disks."""
+    """Return whether `raftlog recover` considers a forced recovery necessary with only these disks."""
 
     async def look() -> bool:
         there = {str(broker_id): world.cluster.disks[broker_id] for broker_id in disks}
@@ -201,7 +208,7 @@ def test_a_smaller_cluster_starts_again_and_grows_again(
     world.write_and_read()
     world.drain(leave)
     world.create_topic()
-    restart(first == "power cut", stay)  # before anybody has forgotten the others
+    restart(first == "power cut", stay)  # the drained brokers are still in the metadata
     world.until_forgotten(leave)
     restart(first != "power cut", stay)
     for _ in leave:
@@ -212,7 +219,9 @@ def test_a_smaller_cluster_starts_again_and_grows_again(
 
 
 def test_who_has_left_counts_neither_for_nor_against_a_start(scaled: Callable[[int, int], Scaled]) -> None:
-    """The old disks know a configuration in which they are a majority with one of the others."""
+    """The removed brokers' disks hold an old configuration, in which they form a majority with any one
+    remaining broker.
+    """
     world = scaled(5, 3)
     world.drain([3, 4])
     world.until_forgotten([3, 4])
@@ -225,14 +234,16 @@ def test_who_has_left_counts_neither_for_nor_against_a_start(scaled: Callable[[i
         MajorityLost, match=r"brokers 0, 1, 2 decide .* data of 2 of them \(0, 1\) are not in"
     ):
         world.plan([2, 3, 4])
-    for broker_id, disk in world.stopped.items():  # their nodes are back
+    for broker_id, disk in world.stopped.items():  # the removed brokers' nodes return
         world.cluster.disks[broker_id] = disk
     assert world.start() == [0, 1, 2]
 
 
 @pytest.mark.parametrize("leave", [[1, 2], [2, 0]])
 def test_the_power_fails_while_votes_leave(scaled: Callable[[int, int], Scaled], leave: list[int]) -> None:
-    """Then two majorities are needed, and all brokers have to be started, because any of them may vote."""
+    """A joint configuration needs two majorities. All brokers must be started, because any of them may be a
+    voter.
+    """
     world = scaled(3, 1)
     stays = 3 - sum(leave)
     world.ask(lambda admin: admin.drain(leave))
@@ -248,7 +259,9 @@ def test_the_power_fails_while_votes_leave(scaled: Callable[[int, int], Scaled],
 
 
 def test_a_vote_is_shown_until_it_has_left_both_majorities(scaled: Callable[[int, int], Scaled]) -> None:
-    """Who stopped these brokers now would leave the metadata without a leader for good."""
+    """Stopping these brokers during the joint configuration would leave the metadata group permanently
+    without a leader.
+    """
     world = scaled(3, 1)
     world.ask(lambda admin: admin.drain([1, 2]))
     brokers, network = world.cluster.brokers, world.cluster.network
@@ -268,7 +281,7 @@ def test_a_vote_is_shown_until_it_has_left_both_majorities(scaled: Callable[[int
 def test_nodes_that_vanish_are_forgotten_and_a_start_needs_only_the_others(
     scaled: Callable[[int, int], Scaled],
 ) -> None:
-    """An autoscaler takes them away without a drain, one after the other."""
+    """An autoscaler removes the nodes one after another, without a drain."""
     world = scaled(6, 3)
     for broker_id in (5, 0, 4):
         world.cluster.cut_power(broker_id)
@@ -277,7 +290,7 @@ def test_nodes_that_vanish_are_forgotten_and_a_start_needs_only_the_others(
         world.cluster.loop.run_for(1.0)
     world.end(power_cut=False)
     assert world.start() == [1, 2, 3]
-    world.cluster.cut_power(1)  # the last two are too few to forget somebody who may be back
+    world.cluster.cut_power(1)  # with only two brokers left, an absent one is not removed
     world.put_away(1)
     world.cluster.loop.run_for(10.0)
     world.end(power_cut=True)
@@ -287,8 +300,10 @@ def test_nodes_that_vanish_are_forgotten_and_a_start_needs_only_the_others(
 
 
 def test_a_smaller_cluster_needs_no_recovery(scaled: Callable[[int, int], Scaled]) -> None:
-    """Also where the disks do not know yet that its last change is committed: they know that the one before
-    it is, or it could not have ended."""
+    """No recovery is needed even if the disks do not yet record the last configuration change as committed.
+
+    The change before it must have been committed, or the last one could not have been appended.
+    """
     world = scaled(4, 1)
     world.ask(lambda admin: admin.drain([2, 3]))
 

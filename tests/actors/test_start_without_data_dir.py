@@ -14,12 +14,14 @@ import pytest
 from raftlog.errors import DataNotFound, DataNotNew
 from raftlog.storage.real_disk import RealDisk
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # Ray's, about itself
+pytestmark = pytest.mark.filterwarnings("ignore")  # Ray emits warnings about its own code
 
 
 @pytest.fixture
 def metadata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
-    """The module, on one node whose brokers found, start and remember, and serve nobody."""
+    """Return a function that starts a cluster on one fake node. Its brokers bootstrap and record their
+    directory, but do not serve.
+    """
     pytest.importorskip("ray")
     from raftlog.actors import broker, broker_processes, data_dirs, metadata_host
     from raftlog.broker.bootstrap.founding import found
@@ -35,7 +37,9 @@ def metadata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     monkeypatch.setattr(broker_processes.RayBrokerProcesses, "probe", probe)
 
     async def start(host: Any) -> str:
-        """What ``_begin`` decides, and what brokers do then; the cluster's id."""
+        """Plan the start as the metadata actor does, write what the brokers would write, and return the
+        cluster's id.
+        """
         nodes = {"n": broker_processes.RayNode("n", "192.0.2.1", "")}
         plan, where, *_ = await host._plan(nodes, await host._probe_data_dirs(nodes))
         for broker_id in where:
