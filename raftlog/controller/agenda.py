@@ -1,9 +1,9 @@
-"""What is left to do in a cluster, kept up to date from one look to the next.
+"""Tracks the controller's outstanding work incrementally, from one reconcile pass to the next.
 
-A look takes time for the partitions that have changed or are moving, not for all. Only a plan has to look at
-all of them. It is made at once when a broker comes or goes, when a replication factor changes, and when the
-last one is carried out. Other changes wait for a time that grows with the cluster, so that planning takes a
-small share of a core.
+The cost of a pass depends only on the partitions that have changed or are moving. Only planning has to
+examine all partitions. A new plan is computed immediately when a broker comes or goes, when a replication
+factor changes, and when the previous plan has been carried out. Other changes wait for an interval that grows
+with the number of partitions, so that planning uses only a small share of a core.
 """
 
 from __future__ import annotations
@@ -21,19 +21,23 @@ from raftlog.state.metadata import MetadataState
 from raftlog.state.topic_changes import TopicChanges
 
 _Key: TypeAlias = tuple[bytes, int]
-"""(topic id, partition)."""
+"""Identifies a partition as (topic id, partition index)."""
 
 _PLAN_EVERY_MS: Final = 2
-"""For each partition. To plan for one takes less than a tenth of a millisecond."""
+"""The minimum interval between routine plans, per partition in the cluster. Planning takes less than 0.1 ms
+per partition.
+"""
 
 
 class Agenda:
-    """The controller's memory. It holds nothing that the next controller could not find out again.
+    """Caches the partitions, their leaders' reports and the current plan between reconcile passes.
+
+    A new controller can rebuild all of this state.
 
     Attributes:
-        partitions: how many there are.
-        held: broker id -> number of its replicas, wanted and leaving ones.
-        is_outdated: the metadata or leaders have changed since the plan was made.
+        partitions: The number of partitions.
+        held: The number of replicas on each broker, by broker id, including replicas that are being removed.
+        is_outdated: True if the metadata or the leaders have changed since the plan was computed.
     """
 
     def __init__(self) -> None:
@@ -43,29 +47,31 @@ class Agenda:
         self._changes = TopicChanges()
         self._partitions: dict[_Key, Partition] = {}
         self._keys: dict[int, _Key] = {}
-        """Replica id -> its partition."""
+        """Maps each replica id to the key of its partition."""
         self._reports: dict[int, Sequence[LedRow]] = {}
         self._led: dict[int, LedRow] = {}
         self._is_led_shared = False
-        """An observation has ``_led``, so it is copied before it changes."""
+        """True if an observation holds a reference to ``_led``, which must then be copied before it is
+        modified.
+        """
         self._touched: set[_Key] = set()
         self._unsettled: dict[_Key, Partition] = {}
         self._moves: list[Move] = []
         self._planned_for: object = None
         self._planned_ms = 0
         self._is_at_work = False
-        """The plan has had moves that could be made."""
+        """True if the current plan contained executable moves when it was computed."""
         self._has_grown = False
-        """Partitions have other sizes since the plan was made."""
+        """True if the size of any partition has changed since the plan was computed."""
 
     # -- what has changed ------------------------------------------------------------------------------------
 
     def follow(self, image: MetadataState) -> None:
-        """Take over newer metadata."""
+        """Update the cached partitions from newer metadata."""
         for change in self._changes.take(image.topics.values()):
             self.is_outdated = True
             if change.before and change.after and change.before.replication != change.after.replication:
-                self._planned_for = None  # the plan may remove replicas that are wanted again
+                self._planned_for = None  # replan, or the old plan may remove replicas that are now needed
             for index, before, after in change.partitions():
                 self._replace((change.topic_id, index), before, after)
         self.partitions = len(self._partitions)
@@ -86,7 +92,9 @@ class Agenda:
                 self.held[broker_id] += 1
 
     def reported(self, broker_id: int, rows: Sequence[LedRow]) -> None:
-        """A broker leads these partitions; none if it does not answer."""
+        """Record a broker's report of the partitions that it leads. Pass no rows if the broker did not
+        respond.
+        """
         before = {row.replica_id: row for row in self._reports.get(broker_id, ())}
         self._reports[broker_id] = rows
         for row in rows:
@@ -107,14 +115,16 @@ class Agenda:
         return self._led
 
     def led(self) -> Mapping[int, LedRow]:
-        """Replica id of each leader -> its report. The same object until that changes."""
+        """Return each leader's report, by the leader's replica id. The same object is returned until a report
+        changes.
+        """
         self._is_led_shared = True
         return self._led
 
     # -- what is left to do ----------------------------------------------------------------------------------
 
     def unsettled(self) -> list[Partition]:
-        """The partitions that lack their wanted replicas or their preferred leader."""
+        """Return the partitions that do not yet have their assigned replicas or their preferred leader."""
         for key in sorted(self._touched):
             partition = self._partitions.get(key)
             if partition is None or is_in_place(partition, self._led):
@@ -125,7 +135,7 @@ class Agenda:
         return list(self._unsettled.values())
 
     def needs_plan(self, image: MetadataState, states: Mapping[int, BrokerState], now_ms: int) -> bool:
-        """Whether :meth:`take_plan` has to come before :meth:`work`."""
+        """Return whether a new plan must be passed to :meth:`take_plan` before :meth:`work` is called."""
         if self._planned_for != (image.brokers, states):
             return True
         if self.is_outdated and self._is_at_work and not self._possible_moves():
@@ -136,13 +146,15 @@ class Agenda:
     def take_plan(
         self, moves: Iterable[Move], image: MetadataState, states: Mapping[int, BrokerState], now_ms: int
     ) -> None:
-        """These are all moves that the cluster needs, as it is known now."""
+        """Store a new plan, which consists of all moves that the cluster needs in the given state."""
         self._moves, self._planned_for, self._planned_ms = list(moves), (image.brokers, states), now_ms
         self.is_outdated = self._has_grown = False
         self._is_at_work = bool(self._possible_moves())
 
     def _possible_moves(self) -> list[Move]:
-        """Forget the moves that were ordered, or overtaken. Returns those of partitions with a leader."""
+        """Drop the moves that are already issued or obsolete, and return the remaining ones whose partition
+        has a leader.
+        """
         left, found = [], []
         for planned in self._moves:
             current, move = planned.current, planned
@@ -153,7 +165,7 @@ class Agenda:
             if brokers != current.brokers:
                 if set(brokers) != set(current.brokers):
                     continue
-                move = replace(move, current=replace(current, brokers=brokers))  # its leader has gone first
+                move = replace(move, current=replace(current, brokers=brokers))  # only the leader has moved
             left.append(move)
             if leader_row(partition, self._led) is not None:
                 found.append(move)
@@ -161,5 +173,5 @@ class Agenda:
         return found
 
     def work(self) -> Work:
-        """What :func:`~raftlog.controller.reconcile.decide` needs to know of the partitions."""
+        """Return the partition state that :func:`~raftlog.controller.reconcile.decide` needs."""
         return Work(self._possible_moves(), self.unsettled(), +self.held)

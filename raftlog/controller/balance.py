@@ -1,16 +1,17 @@
 """Plans which replicas should move, starting from the current assignment.
 
-A pure function of the brokers, the current assignment and the size of each partition. Its priorities, where
-each one only chooses among the plans that satisfy the earlier ones:
+The plan is a pure function of the brokers, the current assignment and the size of each partition. It has five
+goals, in order of priority. Each goal only chooses among the plans that satisfy the earlier ones.
 
-1. every partition has its replication factor, without lost or draining brokers, as far as there are others;
-2. the replicas of a partition are on different nodes, and spread over zones;
-3. the numbers of replicas of any two brokers differ by at most one;
-4. brokers have about the same number of bytes: partitions are exchanged where they differ much;
-5. the numbers of partitions of which any two brokers are the preferred leader differ by at most one.
+1. Every partition has its replication factor, and avoids lost or draining brokers if possible.
+2. The replicas of a partition are on different nodes, and are spread over zones.
+3. The replica counts of any two brokers differ by at most one.
+4. Brokers hold about the same number of bytes. Partitions are swapped to close large gaps.
+5. The preferred leader counts of any two brokers differ by at most one.
 
-Only what has to move does: a balanced assignment does not change, and between two unequal brokers only the
-difference moves. Sums of squares measure the balance, as in the goals of Cruise Control for Kafka.
+The plan moves as little as possible: a balanced assignment does not change, and between two unequal brokers
+only the difference moves. Balance is measured by sums of squares, as in the goals of Cruise Control for
+Kafka.
 """
 
 from __future__ import annotations
@@ -24,10 +25,14 @@ from itertools import islice
 from typing import Final, TypeAlias
 
 _CANDIDATES_MAX: Final = 16
-"""Number of partitions compared for one move: enough to find one of about the right size."""
+"""The number of partitions that are compared for one move. This is enough to find one of about the right
+size.
+"""
 _BYTES_RATIO: Final = 0.2
 _BYTES_LEAST: Final = 1 << 30
-"""Two brokers are balanced if they differ by less than this part of the mean, or by less than this."""
+"""Two brokers count as balanced if their sizes differ by at most this many bytes, or by at most
+``_BYTES_RATIO`` of the mean.
+"""
 
 
 class BrokerState(Enum):
@@ -35,7 +40,7 @@ class BrokerState(Enum):
 
     ALIVE = "alive"
     AWAY = "away"
-    """It does not answer, but may be back soon: it keeps its replicas and gets no new ones."""
+    """The broker is not responding, but may return soon. It keeps its replicas and gets no new ones."""
     RESTARTING = "restarting"
     """The broker's node is about to restart. The broker keeps its replicas, but gives up its leaderships."""
     DRAINING = "draining"
@@ -48,7 +53,7 @@ STAYING: Final = frozenset({BrokerState.ALIVE, BrokerState.AWAY, BrokerState.RES
 
 @dataclass(frozen=True, slots=True)
 class BrokerSummary:
-    """A broker, as far as the plan needs to know it."""
+    """The properties of a broker that the planner needs."""
 
     id: int
     node_id: str
@@ -63,15 +68,15 @@ class PartitionAssignment:
     topic_id: bytes
     index: int
     brokers: tuple[int, ...]
-    """Its wanted replicas, the preferred leader first."""
+    """The brokers to which the partition is assigned, with the preferred leader first."""
     factor: int
-    """Its replication factor."""
+    """The partition's target replication factor."""
     size: int = 0
-    """Bytes of one replica."""
+    """The size of one replica in bytes."""
 
 
 class Reason(Enum):
-    """Why the assignment of a partition should change, in the order of urgency."""
+    """The reason for changing a partition's assignment. The members are listed from most to least urgent."""
 
     LEADER_LEAVES = "its leader drains"
     LOST = "a replica is lost"
@@ -93,27 +98,29 @@ class Move:
 
     @property
     def added(self) -> tuple[int, ...]:
-        """Brokers that get a replica."""
+        """The brokers that receive a new replica."""
         return tuple(each for each in self.brokers if each not in self.current.brokers)
 
     @property
     def bytes(self) -> int:
-        """How many bytes have to be copied."""
+        """The number of bytes that the move has to copy."""
         return len(self.added) * self.current.size
 
 
 _Cost: TypeAlias = tuple[int, int]
-"""Sums of the squares of the number of a partition's replicas per node, and per zone."""
+"""Measures how unevenly a partition's replicas are spread: the sum of the squared replica counts per node,
+and the same sum per zone.
+"""
 _Load: TypeAlias = tuple[int, int, int]
-"""(replicas, bytes, broker id)."""
+"""The key by which brokers are sorted by load: (number of replicas, bytes, broker id)."""
 
 
 class Planner:
-    """Computes one plan.
+    """Computes one plan of replica and leader moves.
 
     Args:
-        current: the current assignment of every partition.
-        brokers: every broker that exists. Other brokers in ``current`` are lost.
+        current: The current assignment of every partition.
+        brokers: Every broker that exists. A broker that appears only in ``current`` is treated as lost.
     """
 
     def __init__(self, current: Sequence[PartitionAssignment], brokers: Iterable[BrokerSummary]) -> None:
@@ -128,7 +135,7 @@ class Planner:
         self._planned = [list(each.brokers) for each in current]
         self._reasons: dict[int, Reason] = {}
         self._partitions_on: dict[int, dict[int, None]] = {broker_id: {} for broker_id in self._brokers}
-        """broker id -> numbers of the partitions planned for it, in order."""
+        """The partitions planned for each broker, as an ordered set of indexes into ``_current``."""
         self._bytes: Counter[int] = Counter()
         self._led_by: dict[int, dict[int, None]] = {broker_id: {} for broker_id in self._brokers}
         for number, replicas in enumerate(self._planned):
@@ -138,7 +145,7 @@ class Planner:
             if replicas:
                 self._led_by[replicas[0]][number] = None
         self._by_load = sorted(self._load_of(broker.id) for broker in self._alive)
-        """The brokers that are alive, least loaded first."""
+        """The loads of the live brokers, least loaded first."""
         nodes_of = {
             zone: {each.node_id for each in self._alive if each.zone == zone} for zone in self._zones()
         }
@@ -152,7 +159,7 @@ class Planner:
         return len(self._partitions_on[broker_id]), self._bytes[broker_id], broker_id
 
     def moves(self) -> list[Move]:
-        """The planned moves, the most urgent first."""
+        """Return the planned moves, most urgent first."""
         urgency = {reason: rank for rank, reason in enumerate(Reason)}
         found = [
             Move(current, tuple(planned), self._reasons[number])
@@ -164,7 +171,9 @@ class Planner:
     # -- one partition ---------------------------------------------------------------------------------------
 
     def repair(self) -> None:
-        """Priorities 1 and 2."""
+        """Restore every partition's replication factor, and spread its replicas over nodes and zones (goals 1
+        and 2).
+        """
         if not self._alive:
             return
         for number, current in enumerate(self._current):
@@ -177,7 +186,9 @@ class Planner:
         self.spread()
 
     def spread(self) -> bool:
-        """Priority 2 alone."""
+        """Spread every partition's replicas over nodes and zones (goal 2). Return whether anything
+        changed.
+        """
         if not self._alive:
             return False
         return sum(self._spread(number) for number in range(len(self._planned))) > 0
@@ -215,7 +226,9 @@ class Planner:
             self._set_preferred_leader(number, min(staying, key=lambda each: len(self._led_by[each])), reason)
 
     def _choose_broker(self, number: int, instead_of: int | None) -> int | None:
-        """The broker that should get a replica of the partition; None if no broker is left."""
+        """Choose the broker that should receive a new replica of the partition, or return None if none is
+        available.
+        """
         planned = self._planned[number]
         others = [each for each in planned if each != instead_of]
         nodes = Counter(self._brokers[each].node_id for each in others)
@@ -230,7 +243,7 @@ class Planner:
         return None if found is None else found.id
 
     def _choose_surplus(self, number: int) -> int:
-        """The broker whose replica of the partition is needed least."""
+        """Return the broker whose replica of the partition is the best one to remove."""
 
         def key(broker_id: int) -> tuple[object, ...]:
             others = [each for each in self._planned[number] if each != broker_id]
@@ -252,8 +265,9 @@ class Planner:
         return sum(map(nodes.count, nodes)), sum(map(zones.count, zones))
 
     def _least_cost(self, count: int) -> _Cost:
-        """A lower bound for the cost of ``count`` replicas: they are spread as evenly as nodes and zones
-        allow."""
+        """Return a lower bound for the cost of ``count`` replicas, reached if they are spread as evenly as
+        the nodes and zones allow.
+        """
         found = self._least_costs.get(count)
         if found is None:
             zones = dict.fromkeys(self._nodes_per_zone, 0)
@@ -267,7 +281,7 @@ class Planner:
         return found
 
     def _spread(self, number: int) -> bool:
-        """Move replicas of the partition while that spreads them better over nodes and zones."""
+        """Move replicas of the partition for as long as that improves their spread over nodes and zones."""
         planned = self._planned[number]
         has_changed = False
         while len(planned) > 1 and (cost := self._cost(planned)) > self._least_cost(len(planned)):
@@ -289,8 +303,9 @@ class Planner:
         return has_changed
 
     def _replace(self, number: int, old: int | None, new: int | None, reason: Reason) -> None:
-        """Replace broker ``old`` by ``new``. Without ``old``, append ``new``; without ``new``, remove
-        ``old``."""
+        """Replace broker ``old`` with ``new`` in the partition's plan. If ``old`` is None, only add; if
+        ``new`` is None, only remove.
+        """
         planned, size = self._planned[number], self._current[number].size
         first = planned[0] if planned else None
         if old is None:
@@ -308,8 +323,10 @@ class Planner:
         self._reasons.setdefault(number, reason)
 
     def _update_load(self, broker_id: int, number: int, size: int) -> None:
-        """Add the partition to the broker, or remove it if the broker has it. ``size``: bytes that are added,
-        or removed if negative."""
+        """Add the partition to the broker's load, or remove it if the broker already has it.
+
+        ``size`` is the change in bytes, which is negative for a removal.
+        """
         is_ranked = self._brokers[broker_id].state is BrokerState.ALIVE
         if is_ranked:
             del self._by_load[bisect_left(self._by_load, self._load_of(broker_id))]
@@ -338,8 +355,11 @@ class Planner:
     # -- replicas --------------------------------------------------------------------------------------------
 
     def balance_replicas(self) -> bool:
-        """Priority 3: move replicas from the broker with the most to the one with the fewest, while they
-        differ by two. Returns whether anything changed, as the next two do."""
+        """Even out the brokers' replica counts (goal 3), and return whether anything changed.
+
+        Replicas move from the fullest broker to the emptiest for as long as their counts differ by two or
+        more.
+        """
         blocked: set[tuple[int, str]] = set()
         has_changed = False
         while self._move_one_replica(blocked):
@@ -347,8 +367,11 @@ class Planner:
         return has_changed
 
     def _move_one_replica(self, blocked: set[tuple[int, str]]) -> bool:
-        """Make one move. ``blocked``: (broker, zone) where no partition of the broker can move to the zone
-        now."""
+        """Move one replica to a broker with fewer replicas, and return whether such a move was found.
+
+        ``blocked`` caches the (broker id, zone) pairs for which none of the broker's partitions can currently
+        move to that zone.
+        """
         for most, _, source_id in reversed(self._by_load):
             source = self._brokers[source_id]
             for least, _, target_id in self._by_load:
@@ -370,8 +393,11 @@ class Planner:
         return False
 
     def _choose_partition(self, source: BrokerSummary, target: BrokerSummary) -> int | None:
-        """A partition that can move from one broker to the other. Of several, the one that balances their
-        bytes best, and then their leaders."""
+        """Choose a partition to move from ``source`` to ``target``, or return None if none can move.
+
+        The choice prefers the partition that best balances the two brokers' bytes, and then their leader
+        counts.
+        """
         wanted = (self._bytes[source.id] - self._bytes[target.id]) // 2
         leads = len(self._led_by[source.id]) - len(self._led_by[target.id]) >= 2
         here = self._partitions_on[target.id]
@@ -390,7 +416,9 @@ class Planner:
         )
 
     def _can_move(self, number: int, source: BrokerSummary, target: BrokerSummary) -> bool:
-        """Whether the partition stays as well spread when ``target`` gets the replica of ``source``."""
+        """Return whether the partition stays at least as well spread if its replica moves from ``source`` to
+        ``target``.
+        """
         if source.node_id != target.node_id:
             nodes = [self._brokers[each].node_id for each in self._planned[number]]
             if nodes.count(target.node_id) > nodes.count(source.node_id) - 1:
@@ -406,7 +434,9 @@ class Planner:
     # -- bytes -----------------------------------------------------------------------------------------------
 
     def balance_bytes(self) -> bool:
-        """Priority 4: exchange large partitions for small ones."""
+        """Even out the brokers' bytes by swapping large partitions for small ones (goal 4). Return whether
+        anything changed.
+        """
         has_changed = False
         while self._exchange_once():
             has_changed = True
@@ -426,7 +456,9 @@ class Planner:
         return False
 
     def _swap(self, source: BrokerSummary, target: BrokerSummary, difference: int) -> bool:
-        """Exchange two partitions if that reduces the difference by at least a quarter."""
+        """Swap two partitions between the brokers, if that reduces their difference in bytes by at least a
+        quarter.
+        """
         sizes = self._current
         large = [
             n
@@ -454,8 +486,11 @@ class Planner:
     # -- leaders ---------------------------------------------------------------------------------------------
 
     def balance_leaders(self) -> None:
-        """Priority 5: change preferred leaders, along chains of partitions (see
-        :func:`raftlog.broker.metadata.placement.place_replicas`)."""
+        """Even out the brokers' preferred leader counts (goal 5).
+
+        Leadership can shift along a chain of partitions, from one broker to the next. See
+        :func:`raftlog.broker.metadata.placement.place_replicas`.
+        """
         for number, planned in enumerate(self._planned):
             if planned and self._brokers[planned[0]].state is not BrokerState.ALIVE:
                 self._prefer_staying_broker(number, Reason.LEADERS)
@@ -468,8 +503,13 @@ class Planner:
             done |= self._hand_over_leadership(source)
 
     def _hand_over_leadership(self, source: int) -> set[int]:
-        """Change the preferred leaders along the shortest chain that improves the balance. If there is none,
-        return all brokers that a chain reaches: none of them has one either."""
+        """Shift one leadership from ``source`` to a less loaded broker, along the shortest chain of
+        partitions.
+
+        Returns:
+            An empty set on success. Otherwise all brokers that were reached, none of which can shed a
+            leadership either.
+        """
         least = len(self._led_by[source]) - 2
         reached: dict[int, int | None] = {source: None}
         queue = deque([source])
@@ -497,19 +537,19 @@ def plan(
     """Plan the moves of replicas and preferred leaders.
 
     Args:
-        current: the current assignment of every partition, always in the same order.
-        brokers: every broker.
-        balance: whether to carry out priorities 3 to 5 as well.
+        current: The current assignment of every partition, always in the same order.
+        brokers: Every broker in the cluster.
+        balance: Whether to also balance replica counts, bytes and leaders (goals 3 to 5).
 
     Returns:
-        At most one move per partition, the most urgent first. Equal arguments give equal plans. After all
-        moves of a plan are carried out, the next plan is empty.
+        At most one move per partition, most urgent first. The result is deterministic. After all moves of a
+        plan have been carried out, the next plan is empty.
     """
     planner = Planner(current, brokers)
     planner.repair()
     if balance:
-        # A change by one may allow another. The loop ends, because none undoes the result of a higher
-        # priority.
+        # A change made by one step may enable another step. The loop terminates, because no step undoes the
+        # result of a step with a higher priority.
         while any([planner.balance_replicas(), planner.balance_bytes(), planner.spread()]):
             pass
         planner.balance_leaders()
@@ -517,6 +557,6 @@ def plan(
 
 
 def apply_moves(current: Sequence[PartitionAssignment], moves: Iterable[Move]) -> list[PartitionAssignment]:
-    """The assignment after these moves."""
+    """Return the assignment that results from applying these moves."""
     changed = {(move.current.topic_id, move.current.index): move.brokers for move in moves}
     return [replace(each, brokers=changed.get((each.topic_id, each.index), each.brokers)) for each in current]

@@ -1,9 +1,9 @@
-"""The loop around :func:`raftlog.controller.reconcile.decide`: observe, decide, act.
+"""The controller's loop, which observes the cluster, calls :func:`raftlog.controller.reconcile.decide`, and
+acts.
 
-It talks to brokers as any client does, wherever it runs, and starts processes through
-:class:`BrokerProcesses`. It may be killed at any point, and two controllers may run. Brokers obey the one
-that took control last. The other one pauses for a while and then takes control again, because its successor
-may have died.
+The controller talks to brokers like any other client, and starts processes through :class:`BrokerProcesses`.
+It may be killed at any point, and two controllers may run at once. Brokers obey the one that took control
+last. The other one pauses for a while and then takes control again, because its successor may have died.
 """
 
 from __future__ import annotations
@@ -53,13 +53,17 @@ from raftlog.telemetry.logs import log_event
 logger = logging.getLogger("raftlog.controller")
 
 BUSY_S: Final = 0.5
-"""Interval of the loop while something has to be done or is in progress."""
+"""The interval between reconcile passes while work is pending or in progress."""
 IDLE_S: Final = 2.0
 YIELD_S: Final = 15.0
 _THREAD_PARTITIONS: Final = 2000
-"""With more partitions a plan would block the event loop for too long."""
+"""Above this number of partitions, planning runs in a thread, because it would block the event loop for too
+long.
+"""
 _COMMANDS_AT_ONCE: Final = 100
-"""So many share their way through the metadata group, and to every broker."""
+"""The number of metadata commands that are sent concurrently, so that they are committed and replicated
+together.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,60 +71,62 @@ class ObservedProcesses:
     """The observed state of nodes and broker processes, without the brokers' own reports."""
 
     nodes: Mapping[str, Node]
-    """Live nodes, by id."""
+    """The live nodes that can run brokers, by node id."""
     processes: frozenset[int]
-    """Brokers whose process runs or is starting."""
+    """The ids of the brokers whose process is running or starting."""
     gone: frozenset[int] = frozenset()
-    """Brokers whose data are known to be lost."""
+    """The ids of the brokers whose data is known to be lost."""
     is_joining: bool = False
-    """A new broker is joining."""
+    """True while a new broker is joining."""
     starting: frozenset[int] = frozenset()
-    """Brokers whose process is starting, and has not failed to start before."""
+    """The ids of the brokers whose process is starting, except those whose previous start failed."""
     unusable: Mapping[str, str] = field(default_factory=dict)
-    """Node id -> the reason why it cannot run a broker, for the live nodes that are not in ``nodes``."""
+    """The reason why a node cannot run a broker, by node id, for live nodes that are not in ``nodes``."""
 
 
 class BrokerProcesses(Protocol):
-    """Observes nodes and starts broker processes. No method blocks for long or raises: the next observation
-    shows the results."""
+    """The interface through which the controller observes nodes and starts broker processes.
+
+    No method blocks for long. Starts and joins do not raise errors: the next observation shows their results.
+    """
 
     async def observe(self) -> ObservedProcesses:
-        """Observe nodes and processes."""
+        """Return the current state of the nodes and the broker processes."""
 
     async def start(self, action: StartBroker) -> None:
         """Start a broker's process."""
 
     async def join(self, action: JoinBroker) -> None:
-        """Let a new broker join."""
+        """Add a new broker to the cluster, on the node that the action names."""
 
 
 class PlannedMove(msgspec.Struct, frozen=True):
-    """A planned move, for users."""
+    """A planned move of a partition's replicas or leader, in the form that is shown to users."""
 
     topic: str
     partition: int
     brokers: tuple[int, ...]
-    """Its current replicas, the preferred leader first."""
+    """The brokers that currently hold the partition, with the preferred leader first."""
     to: tuple[int, ...]
-    """Its replicas after the move."""
+    """The brokers that will hold the partition after the move."""
     bytes: int
-    """Bytes to copy."""
+    """The number of bytes that the move has to copy."""
     reason: str
 
 
 class Controller:
-    """Keeps brokers running, and replicas where they should be.
+    """Keeps the brokers running, and moves replicas to where they belong.
 
     Args:
-        client: a client of the cluster with the role of a controller.
-        processes: observes nodes and starts brokers.
-        policy: limits and timings.
+        client: A cluster client that has the controller role.
+        processes: The backend that observes nodes and starts brokers.
+        policy: The limits and timeouts to apply.
 
     Attributes:
-        settled_since: since when, by the loop's clock, there is nothing to do, no move in progress and no
-            change of the metadata; None if there is.
-        seen: applied index of the metadata of its last decision.
-        view: its last observation, or None.
+        settled_since: The event loop time since which there has been nothing to do, no move in progress and
+            no metadata change. None while the cluster is still changing.
+        seen: The applied index of the metadata on which the last decision was based.
+        view: The most recent observation of the cluster, or None before the first one.
     """
 
     def __init__(
@@ -134,7 +140,9 @@ class Controller:
         self._observer = Observer(client)
         self._away_since_ms: Mapping[int, int] = {}
         self._restarting_since_ms: dict[int, int] = {}
-        """Broker id -> when this controller marked it as draining because its node is about to restart."""
+        """Maps a broker id to the time at which this controller marked the broker as draining for a node
+        restart.
+        """
         self._size = 0
         self._epoch: int | None = None
         self._yields_until = 0.0
@@ -156,22 +164,22 @@ class Controller:
             self._wake.clear()
 
     def wake(self) -> None:
-        """Observe the cluster again at once, because something has happened."""
+        """Start the next reconcile pass immediately, because something has changed."""
         self._wake.set()
 
     async def step(self) -> list[Action]:
-        """Observe, decide and act once. Returns the actions that were decided.
+        """Run one reconcile pass (observe, decide, act), and return the actions that were decided.
 
         Raises:
-            RaftlogError: the cluster could not be observed, or an action failed.
+            RaftlogError: The cluster could not be observed, or an action failed.
         """
         processes = await self._processes.observe()
         if missing := brokers_to_start(self._observer.image, processes.nodes, processes.processes):
             for action in missing:
                 await self._processes.start(
                     action
-                )  # before anything else: without brokers there are no metadata
-            processes = await self._processes.observe()  # brokers that were just started are not away
+                )  # start brokers first, because the metadata cannot be read without them
+            processes = await self._processes.observe()  # so that the new processes count as starting
         image, observed = await self._observe(self._observer, processes)
         self._away_since_ms = observed.away_since_ms
         self._restarting_since_ms = {each: self._restarting_since_ms[each] for each in observed.restarting}
@@ -191,10 +199,10 @@ class Controller:
         return actions
 
     async def plan(self) -> list[PlannedMove]:
-        """All moves that the cluster needs now, the most urgent first.
+        """Return all moves that the cluster currently needs, most urgent first.
 
         Raises:
-            RaftlogError: no broker has the metadata.
+            RaftlogError: The metadata could not be read from any broker.
         """
         image, observed = await self._observe(Observer(self._client), await self._processes.observe())
         states = broker_states(image, observed, self._now_ms(), self._policy)
@@ -213,10 +221,10 @@ class Controller:
         ]
 
     async def newest_metadata(self) -> MetadataState:
-        """What the cluster has committed.
+        """Fetch the latest committed metadata.
 
         Raises:
-            RaftlogError: no broker has the metadata.
+            RaftlogError: The metadata could not be read from any broker.
         """
         return (await Observer(self._client).newest_image())[0]
 
@@ -229,11 +237,13 @@ class Controller:
         self, observer: Observer, processes: ObservedProcesses
     ) -> tuple[MetadataState, ObservedCluster]:
         look = await observer.look()
-        # A broker that has just lost its data may still count as heard. It must not get new replicas.
+        # The metadata leader may still list a broker that has just lost its data as reachable. Exclude such a
+        # broker, because it must not get new replicas.
         running = look.answering | (look.heard - processes.gone)
         now_ms = self._now_ms()
-        # A broker that is starting is not away: to replace it would take as long. The time of a broker that
-        # has stopped for a restart begins when its node has gone, which other workloads may delay.
+        # A starting broker does not count as away, because a replacement would take just as long to start.
+        # For a broker that has stopped for a restart, the timer begins only when its node is gone, which
+        # other workloads may delay.
         stopping = {each for node in processes.nodes.values() if node.is_stopping for each in node.disks}
         away_since_ms = {
             broker_id: now_ms
@@ -285,7 +295,7 @@ class Controller:
             if isinstance(action, JoinBroker):
                 await self._processes.join(action)
             elif isinstance(action, DrainBroker):
-                if action.is_restart:  # noted first, because the command may succeed although the call fails
+                if action.is_restart:  # record this first, because a failed call may still commit
                     self._restarting_since_ms[action.broker_id] = self._now_ms()
                 await self._call(SetDraining(action.broker_id, True))
             else:
@@ -294,9 +304,11 @@ class Controller:
             await self._change(commands)
 
     async def _is_in_control(self, image: MetadataState) -> bool:
-        """Whether commands that were decided on this image may be sent. If this controller is not in control
-        yet, it takes control and observes the cluster again, because another controller may have changed
-        it."""
+        """Return whether this controller may send commands that were decided from this metadata image.
+
+        If it is not in control yet, it takes control and returns False. It must then observe the cluster
+        again, because another controller may have changed it.
+        """
         if self._epoch is not None and self._epoch != image.controller_epoch:
             logger.warning("another controller has taken control: this one pauses")
             self._yield_control()
@@ -331,7 +343,7 @@ class Controller:
             else:
                 await self._call(RemoveBroker(epoch, action.broker_id))
         except RaftlogError as error:
-            # The metadata have changed, or an answer was lost: the next observation shows what remains to be
+            # The metadata has changed, or a response was lost. The next observation shows what remains to be
             # done.
             logger.info("controller %d: %s: %s", epoch, action, error)
             return error
@@ -341,7 +353,7 @@ class Controller:
         """Send a command to the leader of the metadata group, and return its result.
 
         Raises:
-            RaftlogError: the command was refused, or no leader answers in time.
+            RaftlogError: The command was rejected, or no leader responded in time.
         """
         payload = MetadataState.codec.encode(command)
         answer, _ = await self._client.call_leader(

@@ -1,4 +1,6 @@
-"""Asks the brokers what has changed: the metadata's leader for new entries, and others what they lead."""
+"""Polls the cluster for changes: the metadata leader for new entries, and the brokers for the partitions that
+they lead.
+"""
 
 from __future__ import annotations
 
@@ -18,36 +20,42 @@ from raftlog.state.metadata import MetadataState
 CALL_TIMEOUT_S: Final = 5.0
 REPORT_TIMEOUT_S: Final = 1.0
 _AWAY_TIMEOUT_S: Final = 0.2
-"""For a broker that nobody has heard lately: each look waits for it."""
+"""The report timeout for a broker that has not been reachable lately. It is short because every reconcile
+pass waits for it.
+"""
 _SOON_S: Final = 2.0
-"""For a leader that has answered in the look before. If it is silent now, another one leads by then."""
+"""The timeout for a metadata leader that responded in the previous pass. If it has failed since, a new leader
+is elected within this time.
+"""
 _IN_TURN: Final = 32
-"""Of the brokers of which nothing new is expected, so many are asked in one look."""
+"""The number of brokers that each pass polls in round-robin order, in addition to those from which changes
+are expected.
+"""
 _BUSY_OVER_S: Final = 60.0
 _NODE_ID_CHARS: Final = 12
 
 
 class Look(NamedTuple):
-    """What the brokers have said."""
+    """The result of one poll of the brokers."""
 
     image: MetadataState
     heard: frozenset[int]
-    """Brokers that the metadata's leader hears."""
+    """The ids of the brokers that the metadata leader considers reachable."""
     answering: frozenset[int]
-    """Brokers that have answered when they were asked last."""
+    """The ids of the brokers that responded when the controller last polled them."""
     voters: frozenset[int]
 
 
 class Observer:
-    """Keeps an agenda up to date.
+    """Polls the brokers, and keeps an :class:`Agenda` up to date with their responses.
 
     Args:
-        client: a client of the cluster with the role of a controller.
+        client: A cluster client that has the controller role.
 
     Attributes:
-        agenda: what it has seen.
-        image: the last known metadata, or None.
-        loads: broker id -> its load, of those that answer.
+        agenda: The partitions and leader reports that have been observed.
+        image: The last known metadata, or None before the first poll.
+        loads: The load of each responding broker, by broker id.
     """
 
     def __init__(self, client: ClusterClient) -> None:
@@ -58,30 +66,33 @@ class Observer:
         self._loop = asyncio.get_running_loop()
         self._patience_s = CALL_TIMEOUT_S
         self._term = 0
-        """Of the leader from which ``image`` is."""
+        """The Raft term of the metadata leader that supplied ``image``."""
         self._heard: frozenset[int] = frozenset()
         self._digests: dict[int, bytes] = {}
-        """Broker id -> of its last report, for those that answer."""
+        """The digest of each responding broker's last report, by broker id."""
         self._busy_since: dict[int, tuple[int, float, int]] = {}
-        """Broker id -> (incarnation, time, processor time) at the beginning of the current minute."""
+        """Each broker's (incarnation, time, CPU time) at the start of its current one-minute measurement
+        window.
+        """
         self._turn = 0
         self._nodes_without_brokers: dict[str, list[str]] = {}
 
     def announce(self, reasons: Mapping[str, str]) -> None:
-        """Tell the brokers, with the next requests, why nodes have no broker. They report it to clients.
+        """Set the reasons why nodes have no broker. The next polls send them to the brokers, which report
+        them to clients.
 
         Args:
-            reasons: Node id -> the reason.
+            reasons: The reason for each node, by node id.
         """
         self._nodes_without_brokers = {}
         for node_id, reason in sorted(reasons.items()):
             self._nodes_without_brokers.setdefault(reason, []).append(node_id[:_NODE_ID_CHARS])
 
     async def look(self) -> Look:
-        """Find out what has changed.
+        """Poll the metadata leader and the brokers, and update the agenda with what has changed.
 
         Raises:
-            RaftlogError: no broker has the metadata.
+            RaftlogError: The metadata could not be read from any broker.
         """
         image, answer = await self.newest_image()
         self.agenda.follow(image)
@@ -94,7 +105,8 @@ class Observer:
         asked = doubtful | moving | self._next_in_turn(list(image.brokers))
         await self._ask(asked)
         more = {broker_id for partition in self.agenda.unsettled() for _, broker_id in partition.members}
-        await self._ask(more - asked)  # others lead what a broker has lost
+        # find the new leaders of partitions that a polled broker no longer leads
+        await self._ask(more - asked)
         return Look(image, heard, frozenset(self._digests), frozenset(answer.voters))
 
     def _next_in_turn(self, brokers: list[int]) -> set[int]:
@@ -102,10 +114,10 @@ class Observer:
         return {brokers[(self._turn + each) % len(brokers)] for each in range(min(_IN_TURN, len(brokers)))}
 
     async def newest_image(self) -> tuple[MetadataState, ImageResponse]:
-        """The metadata, and what else their leader has said.
+        """Fetch the latest metadata, and return it together with the metadata leader's response.
 
         Raises:
-            RaftlogError: no broker has them.
+            RaftlogError: The metadata could not be read from any broker.
         """
         image, client = self.image, self._client
         request = ImageRequest(-1 if image is None else image.applied_index, self._term)
@@ -139,13 +151,14 @@ class Observer:
             known.pop(broker_id, None)
 
     def _busy(self, broker_id: int, report: ReportResponse) -> float:
-        """The share of a core that the broker has used in the last whole minute."""
+        """Return the fraction of a core that the broker used during the last complete one-minute window."""
         now = report.broker.incarnation, self._loop.time(), report.processor_ms
         incarnation, since_s, before_ms = self._busy_since.setdefault(broker_id, now)
         if incarnation == now[0] and now[1] - since_s < _BUSY_OVER_S:
             return self.loads.get(broker_id, Load()).busy
         self._busy_since[broker_id] = now
-        # Other threads than the event loop's count too, but only that one can be too busy.
+        # The CPU time includes all threads, but only the event loop can be the bottleneck, so cap it at one
+        # core.
         return min(1.0, (now[2] - before_ms) / 1000 / (now[1] - since_s)) if incarnation == now[0] else 0.0
 
     async def _report(self, broker_id: int) -> ReportResponse | None:
@@ -156,12 +169,14 @@ class Observer:
                 connection = await self._client.connections.to(broker_id)
                 answer, _ = await self._client.call(connection, request, timeout=REPORT_TIMEOUT_S)
         except (RaftlogError, TimeoutError):
-            return None  # it is away or slow, or only this controller cannot reach it
+            return None  # the broker is down or slow, or only this controller cannot reach it
         return answer
 
 
 def _with_entries(image: MetadataState, frames: memoryview) -> MetadataState:
-    """The metadata after these entries. What they do not change stays the same object."""
+    """Return a copy of the metadata with these log entries applied. Unchanged parts are shared with the
+    original.
+    """
     newer, position = image.copy(), 0
     while position < len(frames):
         entry = Entry.parse(frames, position)

@@ -1,24 +1,24 @@
-"""Decides what a controller does next: a pure function of the metadata, the observed cluster and the time.
+"""Decides what a controller does next, as a pure function of the metadata, the observed cluster and the time.
 
 ::
 
     observation                          action
-    a broker's process does not run      start it on a node that has its data
-    there are too few brokers            let new ones join (``sizing.py``); they get their share of replicas
+    a broker's process is not running    start it on a node that has its data
+    there are too few brokers            add new ones (``sizing.py``), which get their share of replicas
     a node is about to restart           move its brokers' leaderships away, but no replicas
-    a node is about to leave             drain its brokers: first leaders move away, then replicas
+    a node is about to leave             drain its brokers: first move leaders away, then replicas
     a node has too many brokers          drain the newest one, and remove it when it is empty
-    a broker stays away                  replace its replicas after a while, or at once if it was draining
+    a broker stays unreachable           replace its replicas after a while, or at once if it was draining
     a lost broker has no replicas        remove it from the metadata
     replicas are missing or unbalanced   move them, a few to and from each broker at a time
 
-Between two decisions, the controller remembers only since when each broker has been away or restarting, and
-how many brokers there were. Another controller can therefore continue in the middle of a move, and at worst
-copies the replicas of a broker that was only restarting. A move is in progress as long as the
-configuration of the partition's group is not the one that the metadata want, or old replicas have not left.
+Between two decisions, the controller remembers only how long each broker has been away or restarting, and how
+many brokers there were. Another controller can therefore continue in the middle of a move, and at worst
+copies the replicas of a broker that was only restarting. A move is in progress until the partition's Raft
+configuration matches its assignment in the metadata and the old replicas have left.
 
-A partition without a leader keeps its replicas, wherever they are and whatever state they are in. Nobody
-could give their records to new ones, and they may be the only copies.
+A partition without a leader keeps its replicas, wherever they are and whatever state they are in. New
+replicas would have no leader to copy from, and the old ones may hold the only copies of the records.
 """
 
 from __future__ import annotations
@@ -52,28 +52,30 @@ from raftlog.state.image import REPLICATION_AUTO, Partition, internal_replicatio
 from raftlog.state.metadata import MetadataState
 
 _ALIVE_MIN: Final = 3
-"""With fewer live brokers, a broker that is away stays a member of the metadata group."""
+"""If fewer brokers than this are alive, an unreachable broker is not removed from the metadata group."""
 _JOINS_AT_ONCE: Final = 10
 _URGENT: Final = frozenset({Reason.LOST, Reason.LEADER_LEAVES, Reason.DRAIN})
 _URGENT_FACTOR: Final = 8
-"""So many times more replicas are copied at once if they are lost, or about to be. Then ``bytes_max`` is what
-limits large ones, and small ones do not wait for a look each."""
+"""Multiplies the limit on concurrent copies for replicas that are lost or being drained. Large replicas are
+still limited by ``bytes_max``, while small ones do not each have to wait for a reconcile pass.
+"""
 _ASSIGNMENTS_MAX: Final = 500
-"""In one decision."""
+"""The maximum number of assignment changes in one decision."""
 
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """Limits and timings of a controller.
+    """The limits and timeouts of a controller.
 
     Args:
-        replace_after_ms: how long a broker may be away before its replicas are replaced on other brokers.
-        moves_max: most replicas that one broker sends or gets at the same time.
-        bytes_max: most bytes that these have. A single partition may be larger.
-        leaders_max: most partitions whose leaders are changed at the same time for balance, for every ten
+        replace_after_ms: How long a broker may be unreachable before its replicas are recreated on other
             brokers.
-        brokers_per_node: number of brokers on each node.
-        brokers: total number of brokers; None: as many as nodes, data and load ask for.
+        moves_max: The maximum number of replicas that one broker sends or receives at a time.
+        bytes_max: The maximum total size of the replicas that one broker sends or receives at a time. A
+            single partition may exceed it.
+        leaders_max: The maximum number of concurrent leader changes for balancing, per ten brokers.
+        brokers_per_node: The number of brokers on each node.
+        brokers: The total number of brokers. If None, the number follows the nodes, the data and the load.
     """
 
     replace_after_ms: int = 30_000
@@ -92,9 +94,9 @@ class Node:
     zone: str = ""
     draining: bool = False
     disks: frozenset[int] = frozenset()
-    """Ids of the brokers whose data are on this node."""
+    """The ids of the brokers whose data is on this node."""
     is_transient: bool = False
-    """It may be taken away at any time, as spot instances are."""
+    """True if the node may be reclaimed at any time, like a spot instance."""
     is_restarting: bool = False
     """True if the node is draining, but is expected back with its disk, like a pod that was deleted."""
     is_stopping: bool = False
@@ -109,41 +111,45 @@ class ObservedCluster:
 
     nodes: Mapping[str, Node]
     processes: frozenset[int]
-    """Brokers whose process runs or is starting."""
+    """The ids of the brokers whose process is running or starting."""
     running: frozenset[int] = frozenset()
-    """Brokers that answer."""
+    """The ids of the brokers that respond to the controller or to the metadata leader."""
     away_since_ms: Mapping[int, int] = field(default_factory=dict)
-    """Broker that does not answer -> since when it does not."""
+    """The time since which each unreachable broker has been away, by broker id."""
     gone: frozenset[int] = frozenset()
-    """Brokers whose data are known to be lost."""
+    """The ids of the brokers whose data is known to be lost."""
     led: Mapping[int, LedRow] = field(default_factory=dict)
-    """Replica id of a leader -> its report about the partition."""
+    """Each partition leader's report, by the leader's replica id."""
     is_joining: bool = False
-    """A new broker is joining: the metadata may have it, although no node has its data yet."""
+    """True while a new broker is joining. The metadata may already list it, although no node has reported its
+    data yet.
+    """
     voters: frozenset[int] = frozenset()
-    """Brokers that vote on the metadata."""
+    """The ids of the brokers that are voters of the metadata group."""
     loads: Mapping[int, Load] = field(default_factory=dict)
-    """By broker id."""
+    """The disk and CPU load of each broker, by broker id."""
     size: int = 0
-    """See :func:`intended_size`."""
+    """The number of brokers that the previous pass intended the cluster to have. See
+    :func:`intended_size`.
+    """
     restarting: frozenset[int] = frozenset()
     """Brokers that are marked as draining only because their node restarts. They keep their replicas."""
 
 
 class Work(NamedTuple):
-    """What a decision needs to know of the partitions."""
+    """The partition state on which a decision is based."""
 
     moves: Sequence[Move]
-    """That the cluster needs and that can be carried out, the most urgent first."""
+    """The moves that the cluster needs and that can be carried out now, most urgent first."""
     unsettled: Sequence[Partition]
-    """Partitions that lack their wanted replicas or their preferred leader."""
+    """The partitions that do not yet have their assigned replicas or their preferred leader."""
     held: Mapping[int, int]
-    """Broker id -> number of its replicas, if it has any."""
+    """The number of replicas on each broker, by broker id. Brokers without replicas are omitted."""
 
 
 @dataclass(frozen=True, slots=True)
 class StartBroker:
-    """Start a broker's process on its data."""
+    """Start a broker's process on a node that holds its data."""
 
     broker_id: int
     node_id: str
@@ -151,7 +157,7 @@ class StartBroker:
 
 @dataclass(frozen=True, slots=True)
 class JoinBroker:
-    """Let a new broker join the cluster on this node."""
+    """Add a new broker to the cluster on this node."""
 
     node_id: str
 
@@ -167,13 +173,15 @@ class DrainBroker:
 
 @dataclass(frozen=True, slots=True)
 class AssignReplicas:
-    """Change the wanted replicas of a partition, or its preferred leader."""
+    """Change the assigned replicas of a partition, or its preferred leader."""
 
     topic: str
     topic_id: bytes
     index: int
     replicas: tuple[tuple[int, int], ...]
-    """(broker id, replica id), the preferred leader first; replica id 0 for a new replica."""
+    """The (broker id, replica id) pairs, with the preferred leader first. A new replica has the replica
+    id 0.
+    """
     reason: Reason
 
     def __str__(self) -> str:
@@ -183,7 +191,7 @@ class AssignReplicas:
 
 @dataclass(frozen=True, slots=True)
 class RemoveLostBroker:
-    """Remove a broker that has no replicas, and is lost or is one too many on its node."""
+    """Remove a broker that holds no replicas, because it is lost or because its node has too many brokers."""
 
     broker_id: int
 
@@ -198,17 +206,19 @@ def decide(
     policy: Policy | None = None,
     work: Work | None = None,
 ) -> list[Action]:
-    """Decide what to do now, besides :func:`brokers_to_start`.
+    """Decide which actions to take now. Starting broker processes is decided separately, by
+    :func:`brokers_to_start`.
 
     Args:
-        image: the metadata.
-        observed: the observed cluster.
-        now_ms: by the same clock as ``observed.away_since_ms``.
-        policy: limits and timings.
-        work: as an :class:`~raftlog.controller.agenda.Agenda` knows it; None: look at all partitions.
+        image: The current metadata.
+        observed: The observed state of nodes, brokers and leaders.
+        now_ms: The current time, on the same clock as ``observed.away_since_ms``.
+        policy: The limits and timeouts to apply.
+        work: The partition state cached by an :class:`~raftlog.controller.agenda.Agenda`. If None, all
+            partitions are scanned.
 
     Returns:
-        Actions that may be carried out in any order, only in part, or twice.
+        Actions that are safe to carry out in any order, only in part, or twice.
     """
     policy = policy or Policy()
     states = broker_states(image, observed, now_ms, policy)
@@ -223,7 +233,7 @@ def decide(
 
 
 def find_work(image: MetadataState, observed: ObservedCluster, states: Mapping[int, BrokerState]) -> Work:
-    """Look at all partitions."""
+    """Compute the outstanding work by scanning all partitions."""
     partitions = [partition for topic in image.topics.values() for partition in topic.partitions]
     return Work(
         [
@@ -240,14 +250,15 @@ def find_work(image: MetadataState, observed: ObservedCluster, states: Mapping[i
 def brokers_to_start(
     image: MetadataState | None, nodes: Mapping[str, Node], processes: Collection[int]
 ) -> list[StartBroker]:
-    """The brokers that do not run although a node has their data. Each is started on its previous node if
-    possible.
+    """Return a start action for each broker that is not running although a node holds its data.
+
+    Each broker is started on its previous node if possible.
 
     Args:
-        image: the last known metadata, or None. They may be old, because without brokers there are no newer
-            ones.
-        nodes: live nodes, by id.
-        processes: brokers whose process runs or is starting.
+        image: The last known metadata, or None. It may be stale, because it cannot be refreshed while no
+            broker is running.
+        nodes: The live nodes, by id.
+        processes: The ids of the brokers whose process is running or starting.
     """
     where: dict[int, list[str]] = {}
     for node in nodes.values():
@@ -273,7 +284,7 @@ def brokers_to_start(
 def broker_states(
     image: MetadataState, observed: ObservedCluster, now_ms: int, policy: Policy
 ) -> dict[int, BrokerState]:
-    """The state of each broker in the metadata."""
+    """Return the state of each broker in the metadata, by broker id."""
     states = {}
     returned = _returned_brokers(image, observed)
     for broker in image.brokers.values():
@@ -311,9 +322,12 @@ def _returned_brokers(image: MetadataState, observed: ObservedCluster) -> dict[i
 
 
 def _is_data_lost(broker_id: int, node_id: str, observed: ObservedCluster) -> bool:
-    """Whether the broker's data are lost. If all nodes see the same directories, a broker whose data are in
-    none of them cannot come back. If there is only one node, that holds only for the brokers of ``node_id``:
-    other nodes may appear later."""
+    """Return whether the broker's data is known to be lost.
+
+    If all nodes share the same directories, a broker whose data is in none of them cannot return. With only
+    one live node, this applies only if that node is the broker's own (``node_id``), because other nodes may
+    still appear.
+    """
     if broker_id in observed.running or broker_id in observed.processes:
         return False
     if broker_id in observed.gone:
@@ -350,8 +364,8 @@ def _brokers_to_join(
     machines = _usable_nodes(image, observed, policy)
     if not machines:
         return
-    # A machine with two node ids has just come back: its brokers will be started, however long they were
-    # away.
+    # A machine that is listed under two node ids has just come back. Its brokers will be started again, so
+    # they count as staying, however long they were away.
     ids = {node.id for node in machines}
     leaving = {broker.node_id for broker in image.brokers.values() if broker.draining}
     twins = [node for node in observed.nodes.values() if not node.draining and node.id not in ids | leaving]
@@ -367,7 +381,8 @@ def _brokers_to_join(
     wanted = policy.brokers
     if wanted is None:
         wanted = usual_brokers(usable, policy.brokers_per_node, len(staying))
-        # To copy replicas is load too, which asks for no further brokers.
+        # Ignore the CPU load while replicas are being copied, because copying must not cause more brokers to
+        # join.
         is_copying = any(unfinished_move(each, observed.led) for each in work.unsettled) or work.moves
         loads = [
             Load(each.held_bytes, each.free_bytes) if is_copying else each for each in observed.loads.values()
@@ -375,8 +390,8 @@ def _brokers_to_join(
         needed = needed_brokers(loads, sum(work.held.values()))
         wanted = max(wanted, min(needed, policy.brokers_per_node * len(usable)))
         if len({node.disks for node in usable}) == 1:
-            # If nodes see the same directories, their number does not determine the number of brokers: keep
-            # as many as there are.
+            # If the nodes share their directories, the number of nodes does not determine the number of
+            # brokers, so keep the current number.
             wanted = max(wanted, intended_size(image, states, observed.size))
     if len(staying) >= wanted or observed.is_joining:
         return
@@ -388,7 +403,7 @@ def _brokers_to_join(
 
 
 def nodes_without_brokers(image: MetadataState, observed: ObservedCluster, policy: Policy) -> dict[str, str]:
-    """Return node id -> the reason why it has no broker, for each observed node without one."""
+    """Return the reason why each observed node without a broker has none, by node id."""
     occupied = {broker.node_id for broker in image.brokers.values()}
     occupied.update(_returned_brokers(image, observed).values())
     staying = [node for node in observed.nodes.values() if not node.draining]
@@ -419,19 +434,23 @@ def nodes_without_brokers(image: MetadataState, observed: ObservedCluster, polic
 
 
 def intended_size(image: MetadataState, states: Mapping[int, BrokerState], before: int) -> int:
-    """How many brokers do not drain. A lost one and its successor count as one, although the metadata have
-    both for a while.
+    """Return the number of brokers that are not draining.
+
+    A lost broker and its replacement count as one, although the metadata lists both for a while.
 
     Args:
-        before: the last answer; 0: there was none.
+        before: The previous result of this function, or 0 on the first call.
     """
     counted = [states[broker.broker_id] for broker in image.brokers.values() if not broker.draining]
     return min(len(counted), before) if before and BrokerState.LOST in counted else len(counted)
 
 
 def _distinct_machines(nodes: Sequence[Node], brokers_per_node: int) -> Sequence[Node]:
-    """One node for each machine. A node that comes back has a new id, and for a while Ray still considers the
-    old one alive: both have the same data and are one machine."""
+    """Return one node for each machine.
+
+    A node that restarts gets a new id, while Ray still lists the old id as alive for a while. Two such nodes
+    report the same data, and count as one machine.
+    """
     if len({node.disks for node in nodes}) == 1:
         return nodes  # all nodes see the same directories
     found: list[Node] = []
@@ -520,8 +539,11 @@ def _brokers_to_remove(
 def current_assignments(
     image: MetadataState, observed: ObservedCluster, states: Mapping[int, BrokerState]
 ) -> list[PartitionAssignment]:
-    """The current assignments, for the plan. It does not count on moving partitions that have lost a
-    replica and have no leader: they may stay as they are for long."""
+    """Return the current assignments as input for the planner.
+
+    Partitions that have lost a replica and have no leader are left out, because they may be unable to move
+    for a long time.
+    """
     found = []
     of_internal = internal_replication(image.topics.values())
     alive = sum(state is BrokerState.ALIVE for state in states.values())
@@ -544,8 +566,11 @@ def current_assignments(
 
 
 def _followed_brokers(image: MetadataState) -> set[int]:
-    """The draining brokers, if users' topics have left all of them. Then internal topics follow, with fewer
-    replicas if too few brokers stay: nobody could alter their replication, and the drain would never end."""
+    """Return the draining brokers if no user topic has a replica on any of them, and otherwise an empty set.
+
+    Internal topics then leave these brokers too, with fewer replicas if too few brokers remain. Users cannot
+    change the replication factor of internal topics, so the drain would otherwise never finish.
+    """
     draining = {broker.broker_id for broker in image.brokers.values() if broker.draining}
     users = (topic for topic in image.topics.values() if draining and not topic.internal)
     holders = (broker_id for topic in users for each in topic.partitions for _, broker_id in each.members)
@@ -555,8 +580,9 @@ def _followed_brokers(image: MetadataState) -> set[int]:
 def plan_moves(
     image: MetadataState, observed: ObservedCluster, states: Mapping[int, BrokerState]
 ) -> list[Move]:
-    """All moves that the cluster needs now, without the policy's limits, and also of partitions that are
-    electing a leader."""
+    """Return all moves that the cluster needs now, ignoring the policy's limits and including partitions that
+    are electing a leader.
+    """
     sites = [
         BrokerSummary(broker.broker_id, broker.node_id, broker.zone, states[broker.broker_id])
         for broker in image.brokers.values()
@@ -567,7 +593,7 @@ def plan_moves(
 
 
 def leader_row(partition: Partition, led: Mapping[int, LedRow]) -> LedRow | None:
-    """The leader's report about a partition, if there is one."""
+    """Return the report of the partition's leader, or None if no leader has reported."""
     for replica_id, _ in partition.members:
         if replica_id in led:
             return led[replica_id]
@@ -575,8 +601,10 @@ def leader_row(partition: Partition, led: Mapping[int, LedRow]) -> LedRow | None
 
 
 def unfinished_move(partition: Partition, led: Mapping[int, LedRow]) -> LedRow | None:
-    """The leader's report about a partition whose group does not have the wanted configuration yet; None if
-    it does, or if no leader has reported."""
+    """Return the leader's report if the partition's Raft configuration does not yet match its assignment.
+
+    The result is None if the configuration matches, or if no leader has reported.
+    """
     row = leader_row(partition, led)
     if row is None:
         return None
@@ -585,12 +613,14 @@ def unfinished_move(partition: Partition, led: Mapping[int, LedRow]) -> LedRow |
 
 
 def is_in_place(partition: Partition, led: Mapping[int, LedRow]) -> bool:
-    """Whether a partition has its wanted replicas and its preferred leader."""
+    """Return whether a partition has its assigned replicas and is led by its preferred leader."""
     return partition.replicas[0][0] in led and unfinished_move(partition, led) is None
 
 
 class _Copies:
-    """The replicas that are being copied, by the brokers that send and get them."""
+    """Counts the replicas and bytes that each broker is sending or receiving, to enforce the policy's
+    limits.
+    """
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
@@ -598,12 +628,12 @@ class _Copies:
         self._bytes: Counter[int] = Counter()
 
     def add(self, source: int, targets: Collection[int], size: int) -> None:
-        """Count a move."""
+        """Count a copy from ``source`` to each of ``targets`` against the limits."""
         self._count.update((source, *targets))
         self._bytes.update(self._sizes(source, targets, size))
 
     def has_room(self, source: int, targets: Collection[int], size: int, *, is_urgent: bool) -> bool:
-        """Whether this move may begin now."""
+        """Return whether this copy can start now without exceeding the limits of any broker involved."""
         most, bytes_max = (
             self._policy.moves_max * (_URGENT_FACTOR if is_urgent else 1),
             self._policy.bytes_max,
@@ -625,7 +655,7 @@ def _assignments(
     states: Mapping[int, BrokerState],
     work: Work,
 ) -> Iterator[AssignReplicas]:
-    """The most urgent moves within the policy's limits."""
+    """Yield the most urgent assignment changes that fit within the policy's limits."""
     copies, leaders = _Copies(policy), policy.leaders_max * max(1, len(states) // 10)
     for partition in work.unsettled:
         if (row := unfinished_move(partition, observed.led)) is not None:
@@ -643,7 +673,7 @@ def _assignments(
                 leaders -= 1
                 yield _assign(image, move, move.brokers)
         elif unfinished_move(partition, observed.led) is not None:
-            if move.reason is Reason.LOST:  # the move in progress waits for a lost broker
+            if move.reason is Reason.LOST:  # redirect the move, which is stuck on a lost broker
                 yield _assign(image, move, move.brokers)
         elif (row := leader_row(partition, observed.led)) and (
             move.reason is Reason.LOST or not leaders_first
@@ -655,14 +685,16 @@ def _assignments(
 
 
 def _moves_leader_first(move: Move, states: Mapping[int, BrokerState]) -> bool:
-    """Whether the leader drains and another replica should lead before replicas move."""
+    """Return whether leadership should move before any replica does, because the preferred leader is draining
+    or restarting.
+    """
     return states.get(move.current.brokers[0]) in (BrokerState.DRAINING, BrokerState.RESTARTING) and any(
         states.get(each) is BrokerState.ALIVE for each in move.current.brokers
     )
 
 
 def _with_staying_leader(move: Move, states: Mapping[int, BrokerState]) -> tuple[int, ...]:
-    """The current replicas, with one that stays as the preferred leader."""
+    """Return the partition's current brokers, reordered so that a live broker is the preferred leader."""
     holders = move.current.brokers
     staying = [each for each in move.brokers if each in holders] + [*holders]
     leader = next(each for each in staying if states.get(each) is BrokerState.ALIVE)

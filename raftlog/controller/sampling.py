@@ -1,4 +1,4 @@
-"""Makes the cluster's metrics and log events from the observations of its controller."""
+"""Derives cluster-wide metrics and log events from the controller's observations."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from raftlog.telemetry.catalogue import Sample
 from raftlog.telemetry.logs import log_event
 
 _STATES: Final = (BrokerState.ALIVE, BrokerState.DRAINING, BrokerState.LOST)
-"""The states in the metric. It does not distinguish AWAY from LOST, as the controller does."""
+"""The broker states that the metric reports. Unlike the controller, the metric counts an AWAY broker as
+LOST.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,10 +25,11 @@ class ClusterView:
     """One observation of the cluster by its controller.
 
     Args:
-        image: the metadata.
-        observed: nodes, brokers and leaders.
-        at: time of the observation, by the loop's clock.
-        replicas: broker id -> number of its replicas, wanted and leaving ones.
+        image: The cluster's metadata.
+        observed: The state of nodes, brokers and leaders.
+        at: The event loop time of the observation.
+        replicas: The number of replicas on each broker, by broker id, including replicas that are being
+            removed.
     """
 
     image: MetadataState
@@ -35,24 +38,27 @@ class ClusterView:
     replicas: Mapping[int, int]
 
     def broker_state(self, broker_id: int) -> BrokerState:
-        """The broker's state, one of ``_STATES``."""
+        """Return the broker's state as the metrics report it: alive, draining or lost."""
         if broker_id not in self.observed.running:
             return BrokerState.LOST
         return BrokerState.DRAINING if self.image.brokers[broker_id].draining else BrokerState.ALIVE
 
     def held(self, broker_id: int) -> int:
-        """Number of a broker's replicas. The vote of a draining broker on the metadata counts as one, because
-        its node may be stopped when it holds none."""
+        """Return the number of replicas on a broker.
+
+        A draining broker's vote in the metadata group counts as one replica, because operators may stop a
+        node as soon as this number is 0.
+        """
         votes = self.image.brokers[broker_id].draining and broker_id in self.observed.voters
         return self.replicas.get(broker_id, 0) + votes
 
 
 def cluster_samples(view: ClusterView | None, now: float) -> Iterator[Sample]:
-    """Metrics of the whole cluster.
+    """Yield the samples of the cluster-wide metrics.
 
     Args:
-        view: the last observation; None if the controller has not observed the cluster yet.
-        now: by the loop's clock.
+        view: The latest observation, or None if the controller has not observed the cluster yet.
+        now: The current event loop time.
     """
     if view is None:
         return
@@ -69,8 +75,11 @@ def cluster_samples(view: ClusterView | None, now: float) -> Iterator[Sample]:
 
 
 def log_changes(logger: logging.Logger, before: ClusterView | None, now: ClusterView) -> None:
-    """Log what has changed between two observations: brokers that are lost, back, new or removed, drains that
-    began or ended, and the feature level."""
+    """Log what has changed between two observations.
+
+    This covers brokers that were lost, returned, joined or were removed, drains that began or ended, and the
+    feature level.
+    """
     if before is None or not logger.isEnabledFor(logging.INFO):
         return
     level = now.image.feature_level
@@ -85,7 +94,7 @@ def log_changes(logger: logging.Logger, before: ClusterView | None, now: Cluster
 
 
 def _broker_event(before: ClusterView, now: ClusterView, broker_id: int) -> str | None:
-    """The name of the event for a broker, or None."""
+    """Return the name of the log event that describes the broker's change, or None if nothing has changed."""
     if broker_id not in now.image.brokers:
         return "broker_forgotten"
     if broker_id not in before.image.brokers:

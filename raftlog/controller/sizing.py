@@ -1,8 +1,8 @@
-"""How many brokers a cluster has if nobody has said it, and on which nodes they run.
+"""Decides how many brokers a cluster has if the user has not set a number, and on which nodes they run.
 
-Up to 30 nodes each has one. More would mostly be idle, and each node with a broker is one that cannot simply
-go. So a larger Ray cluster is served by 30, and by more once these are busy or full. Brokers never leave
-because they are not needed any more: that takes a drain.
+In a Ray cluster of up to 30 nodes, every node gets a broker. Further brokers would mostly be idle, and a node
+with a broker cannot simply be removed. A larger Ray cluster therefore gets 30 brokers, and more only once
+these are busy or full. Brokers are never removed just because they are no longer needed: that takes a drain.
 
 Ray's autoscaler never removes a node that runs a broker. In a worker group that the autoscaler resizes, only
 the group's minimum number of nodes therefore get brokers (:func:`eligible_nodes`).
@@ -17,20 +17,23 @@ from math import ceil
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 USUAL_NODES: Final = 30
-"""So many nodes get brokers before data or load ask for it."""
+"""Up to this many nodes get brokers regardless of data and load."""
 BROKERS_MAX: Final = 100
-"""Data and load ask for no more."""
+"""The maximum number of brokers to which data and load can grow a cluster."""
 REPLICAS_EACH: Final = 2000
 BUSY_SHARE: Final = 0.6
 FULL_SHARE: Final = 0.6
-"""What brokers have at most, on average: replicas, work for their core, and data for their disks. The rest
-lets them take over from a third of them."""
+"""The target maximum for the average disk usage of brokers. ``REPLICAS_EACH`` and ``BUSY_SHARE`` do the same
+for replicas and CPU. The headroom lets the cluster absorb the loss of a third of its brokers.
+"""
 _LASTING_MIN: Final = 3
 _VOTERS: Final = 5
 
 
 _FALLBACK_NODES: Final = 3
-"""How many nodes get brokers if the autoscaler may remove every node. Three hold the default replication."""
+"""The number of nodes that get brokers if the autoscaler may remove every node. Three nodes support the
+default replication factor.
+"""
 
 
 class WorkerGroup(NamedTuple):
@@ -50,7 +53,7 @@ class Site(Protocol):
     def zone(self) -> str: ...
     @property
     def is_transient(self) -> bool:
-        """Whether it may be taken away at any time."""
+        """True if the node may be reclaimed at any time, like a spot instance."""
 
     @property
     def group(self) -> WorkerGroup | None:
@@ -62,13 +65,13 @@ S = TypeVar("S", bound=Site)
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What a broker has to bear."""
+    """The disk and CPU usage of a broker."""
 
     held_bytes: int = 0
     free_bytes: int | None = None
-    """None: it has not said that yet."""
+    """The free space on the broker's disk. The value is None until the broker has reported it."""
     busy: float = 0.0
-    """Share of a core, over a minute."""
+    """The fraction of a core that the broker uses, averaged over a minute."""
 
 
 def eligible_nodes(nodes: Iterable[S], occupied: Container[str] = (), *, at_least: int = 0) -> list[S]:
@@ -100,9 +103,14 @@ def eligible_nodes(nodes: Iterable[S], occupied: Container[str] = (), *, at_leas
 
 
 def usual_brokers(nodes: Collection[Site], brokers_per_node: int, present: int = 0) -> int:
-    """How many brokers serve these nodes, however little they have to do. In a large cluster a few on nodes
-    that last are better than many on nodes that do not. ``present``: how many the cluster has, which stay
-    enough when some of those nodes go."""
+    """Return the baseline number of brokers for these nodes, regardless of load.
+
+    In a large cluster, a few brokers on permanent nodes are preferred to many brokers on spot instances.
+
+    Args:
+        present: The current number of brokers. Losing some permanent nodes does not raise the baseline far
+            beyond it.
+    """
     lasting = sum(not node.is_transient for node in nodes)
     if len(nodes) > USUAL_NODES and lasting >= _LASTING_MIN:
         return brokers_per_node * min(max(lasting, _VOTERS), USUAL_NODES)
@@ -113,12 +121,14 @@ def usual_brokers(nodes: Collection[Site], brokers_per_node: int, present: int =
 
 
 def needed_brokers(loads: Collection[Load], replicas: int) -> int:
-    """How many brokers the data and the load ask for. Sums decide, so the answer stays the same while new
-    brokers get their share.
+    """Return the number of brokers that the data and the load require.
+
+    The result depends only on cluster-wide totals, so it stays the same while new brokers receive their
+    share.
 
     Args:
-        loads: of the brokers that are alive.
-        replicas: of all partitions.
+        loads: The loads of the live brokers.
+        replicas: The total number of replicas of all partitions.
     """
     disks = [(load.held_bytes, load.free_bytes) for load in loads if load.free_bytes is not None]
     held, room = sum(held for held, _ in disks), sum(held + free for held, free in disks)
@@ -133,13 +143,15 @@ def needed_brokers(loads: Collection[Load], replicas: int) -> int:
 def choose_nodes(
     nodes: Iterable[Site], brokers_on: Mapping[str, int], brokers_per_node: int
 ) -> Iterator[str]:
-    """The nodes for further brokers, one after another and without an end: first those with room, of these
-    those that last, then those with the fewest brokers, then those in the zone with the fewest.
+    """Yield the node for each additional broker, without end.
+
+    Nodes with room come first. Ties go to permanent nodes over spot instances, then to the node with the
+    fewest brokers, and then to the zone with the fewest.
 
     Args:
-        nodes: at least one.
-        brokers_on: node id -> how many it has.
-        brokers_per_node: for so many a node has room.
+        nodes: The candidate nodes. There must be at least one.
+        brokers_on: The current number of brokers on each node, by node id.
+        brokers_per_node: The number of brokers for which a node has room.
     """
     sites, here = list(nodes), Counter(brokers_on)
     zones: Counter[str] = Counter()

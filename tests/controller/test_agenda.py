@@ -1,4 +1,4 @@
-"""What the controller remembers between looks equals what it would find by looking at everything."""
+"""Tests that the controller's incrementally updated state equals the result of a full scan."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ POLICY = Policy(replace_after_ms=0, brokers=0)
 
 
 def look(agenda, state, running=None, now_ms=0, size=0):
-    """As a controller does. Returns what was observed, and whether a plan was made."""
+    """Update the agenda as one reconcile pass does. Return the observation, and whether a new plan was
+    computed.
+    """
     observed = seen(state, running, size=size)
     agenda.follow(state)
     hosts = {

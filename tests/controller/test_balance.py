@@ -1,5 +1,6 @@
-"""The balancer: replicas on different nodes, balanced to within one, no unnecessary moves, and
-deterministic."""
+"""Tests that plans are deterministic, put replicas on different nodes, balance to within one, and avoid
+unnecessary moves.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +31,9 @@ def one_per_node(count: int, zones: int = 1) -> list[BrokerSummary]:
 
 
 def ring(partitions: int, brokers: int, factor: int = 3, size: int = 0) -> list[PartitionAssignment]:
-    """Partitions on neighbours: balanced when brokers divide partitions."""
+    """Assign each partition to consecutive brokers. The result is balanced if ``partitions`` is a multiple of
+    ``brokers``.
+    """
     return [
         PartitionAssignment(
             TOPIC, index, tuple((index + each) % brokers for each in range(factor)), factor, size
@@ -58,7 +61,9 @@ def added(moves: list[Move]) -> int:
 
 @st.composite
 def clusters(draw: st.DrawFn) -> tuple[list[PartitionAssignment], list[BrokerSummary]]:
-    """Anything: several brokers a node, zones, every state, partitions anywhere, some on unknown brokers."""
+    """Generate arbitrary clusters, with shared nodes, zones, mixed broker states, and some replicas on
+    unknown brokers.
+    """
     count = draw(st.integers(1, 8))
     sites = [
         BrokerSummary(
@@ -129,7 +134,7 @@ def test_one_broker_a_node_is_balanced_within_one(count: int, orders: list[list[
     for leader, *followers in (each.brokers for each in after):
         for follower in followers:
             assert led(after)[leader] - led(after)[follower] <= 1
-    # the least number of moves: what those above the mean have too many of goes, and nothing else
+    # The number of moves must be minimal: only the excess of the brokers above the mean moves.
     mean, rest = divmod(sum(before.values()), count)
     ranked = sorted((before[each] for each in brokers), reverse=True)
     targets = [mean + (position < rest) for position in range(count)]

@@ -1,5 +1,6 @@
-"""The controller as a process of a simulated cluster: brokers join and fail, and the controller is killed
-at any step."""
+"""Tests the controller in a simulated cluster, in which brokers join and fail and the controller is killed at
+any step.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +38,7 @@ class Governed:
         self.ask(lambda admin: admin.create_topic("t", partitions, replication, None, False, 60.0))
 
     def ask(self, what: Callable[[Admin], Coroutine[Any, Any, Any]]) -> Any:
-        """What an administrator asks for, and the answer."""
+        """Run a function with an admin client, and return its result."""
         return self.cluster.run(self._ask(what), node="admin")
 
     async def _ask(self, what: Callable[[Admin], Coroutine[Any, Any, Any]]) -> Any:
@@ -69,7 +70,7 @@ class Governed:
         self.cluster.loop.run_until(condition, seconds)
 
     def settle(self) -> None:
-        """Until the controller has nothing to do any more."""
+        """Run the controller until it has nothing left to do."""
         self.mover.run_controller()
         self.wait(self.mover.all_moves_done, 120.0)
 
@@ -142,7 +143,7 @@ def test_a_broker_drains_leaders_first_and_may_stay_after_all(governed: Callable
 
 
 def test_a_broker_that_has_just_lost_its_data_gets_no_replicas(governed: Callable[..., Governed]) -> None:
-    """The metadata leader still counts it as alive."""
+    """The metadata leader still considers the broker alive for a while after it has lost its data."""
     world = governed(4, 1, 3)
     world.settle()
     world.mover.kill_controllers()
@@ -159,7 +160,9 @@ def test_a_broker_that_has_just_lost_its_data_gets_no_replicas(governed: Callabl
 def test_on_one_machine_a_lost_broker_gets_one_successor(
     governed: Callable[..., Governed], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The metadata have both for a while, which asks for no further ones."""
+    """The metadata lists both the lost broker and its replacement for a while, which must not cause further
+    brokers to join.
+    """
     world, asked = governed(3, 8), []
 
     async def observe() -> ObservedProcesses:
@@ -209,7 +212,7 @@ def test_who_stays_away_is_replaced_and_who_is_back_soon_is_not(governed: Callab
 def test_a_new_broker_that_is_slow_to_start_is_not_replaced(
     governed: Callable[..., Governed], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The one in its place would be as slow, and be replaced in its turn: a node never got a broker."""
+    """A replacement would be just as slow and would be replaced too, so the node would never get a broker."""
     world = governed(3, 4)
     world.settle()
     added = world.cluster.join_broker()
@@ -232,7 +235,7 @@ def test_a_new_broker_that_is_slow_to_start_is_not_replaced(
 def test_a_broker_that_comes_back_just_too_late_is_not_replaced(
     governed: Callable[..., Governed], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It was started, and taken for lost in the same step."""
+    """Regression test: one reconcile pass used to both start the broker and declare it lost."""
     world = governed(3, 4)
     world.settle()
     world.cluster.join_broker()

@@ -1,4 +1,6 @@
-"""What the controller decides when nodes restart, return with their disks, or are added by an autoscaler."""
+"""Tests what the controller decides when nodes restart, return with their disks, or are added by an
+autoscaler.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The controller's next action in a table of situations, and what holds in all of them."""
+"""Tests which actions the controller chooses in a range of situations."""
 
 from __future__ import annotations
 
@@ -33,8 +33,11 @@ POLICY = Policy(replace_after_ms=1000)
 
 
 def image(brokers: int, *holders: tuple[int, ...], replication: int = 0) -> MetadataState:
-    """Brokers 0 to n - 1 on nodes n0 …, and a topic whose partition p has replicas 10 p, 10 p + 1 … on these
-    holders."""
+    """Build metadata with brokers 0, 1, … on nodes n0, n1, …, and one topic.
+
+    Partition p is assigned to the brokers in ``holders[p]``, and has the replica ids 10 * p, 10 * p + 1, and
+    so on.
+    """
     made = MetadataState()
     for broker_id in range(brokers):
         made.brokers[broker_id] = Broker(broker_id, b"%d" % broker_id, f"n{broker_id}", "", broker_id + 1)
@@ -64,7 +67,7 @@ def seen(
     nodes: dict[str, Node] | None = None,
     gone: Collection[int] = (),
 ) -> ObservedCluster:
-    """A cluster that is as its metadata want it, but for brokers that do not run."""
+    """Build an observation that matches the metadata, except that brokers outside ``running`` are down."""
     running = frozenset(state.brokers if running is None else running)
     led = {}
     for topic in state.topics.values():
@@ -173,7 +176,7 @@ def test_where_all_nodes_see_the_same_directories_who_is_gone_is_replaced() -> N
     ), "that was its node"
     assert broker_states(state, observed, 0, POLICY)[1] is BrokerState.LOST
     assert JoinBroker("n1") in decide(state, observed, 0, POLICY)
-    state.brokers[3] = replace(state.brokers[0], broker_id=3)  # it is made, and nobody has seen its data yet
+    state.brokers[3] = replace(state.brokers[0], broker_id=3)  # joined, but no probe has seen its data
     joining = dataclasses.replace(seen(state, {0, 2}, nodes=nodes), is_joining=True)
     assert broker_states(state, joining, 0, POLICY)[3] is BrokerState.AWAY
     assert decide(state, joining, 0, POLICY) == []
@@ -227,7 +230,9 @@ def test_who_was_drained_is_replaced_at_once() -> None:
 
 
 def test_an_only_replica_is_never_replaced_by_an_empty_one() -> None:
-    """Nobody could give it the records, whether its broker is away, drained or gone."""
+    """A new replica would have no source for the records, whether the old broker is away, drained or has lost
+    its data.
+    """
     for kind in ("away", "drained", "gone"):
         state = image(4, *BALANCED, (3,), replication=0)
         if kind == "drained":
@@ -253,7 +258,7 @@ def test_whose_data_are_gone_is_replaced_at_once_and_forgotten() -> None:
 
 
 def test_where_a_lost_broker_and_the_newest_hold_a_partition_another_one_takes_it() -> None:
-    """Both were there when the topic was made (simulator, seed 200329)."""
+    """Both brokers were alive when the topic was created. The simulator found this case with seed 200329."""
     state = image(4, (0, 2, 3), (1, 2, 0))
     moves = decide(state, seen(state, {0, 1, 3}, gone={2}), 0, POLICY)
     assert [set(brokers(move)) for move in moves] == [{0, 1, 3}, {0, 1, 3}]
@@ -277,7 +282,7 @@ def test_few_move_at_a_time() -> None:
     moves = decide(state, seen(state), 0, Policy(moves_max=2, leaders_max=0))
     assert len(moves) == 2
     index = moves[0].index if isinstance(moves[0], AssignReplicas) else -1
-    change(state, index, leaving=((99, 0),))  # this one is under way
+    change(state, index, leaving=((99, 0),))  # this move is now in progress
     assert len(decide(state, seen(state), 0, Policy(moves_max=2, leaders_max=0))) == 1
 
 

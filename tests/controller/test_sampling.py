@@ -1,4 +1,4 @@
-"""The controller's metrics and log lines about the cluster."""
+"""Tests the controller's cluster-wide metrics and log events."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ logger = logging.getLogger("raftlog.controller")
 
 
 def image(brokers: int, *, draining: int = -1, partitions: int = 2, level: int = 1) -> MetadataState:
-    """Brokers, and a topic with all of its partitions on the first three (or fewer) of them."""
+    """Build metadata with the given number of brokers, and one topic whose partitions are all on the first
+    three.
+    """
     made = MetadataState()
     made.feature_level = level
     for broker_id in range(brokers):
@@ -42,7 +44,9 @@ def image(brokers: int, *, draining: int = -1, partitions: int = 2, level: int =
 def view(
     state: MetadataState, *running: int, led: tuple[int, ...] = (0, 10), changes: bool = False
 ) -> ClusterView:
-    """What a controller saw: these brokers answer, and these replicas lead."""
+    """Build a controller's view in which the brokers in ``running`` respond and the replicas in ``led`` are
+    leaders.
+    """
     rows = {
         each: LedRow(each, tuple(range(each - each % 10, each - each % 10 + 3)), 0, changes) for each in led
     }
@@ -52,7 +56,7 @@ def view(
 
 
 def value(found: ClusterView, metric: Metric, *tags: str) -> float:
-    """Of one series."""
+    """Return the sampled value of the series with this metric and these tags."""
     return next(
         each.values[0] for each in cluster_samples(found, 103.5) if (each.metric, each.tags) == (metric, tags)
     )
@@ -61,7 +65,7 @@ def value(found: ClusterView, metric: Metric, *tags: str) -> float:
 def news(
     caplog: pytest.LogCaptureFixture, before: ClusterView | None, now: ClusterView
 ) -> list[tuple[str, int | None]]:
-    """(event, broker) of every line."""
+    """Return (event, broker id) for every line that is logged about the change between two views."""
     caplog.clear()
     with caplog.at_level(logging.INFO, "raftlog"):
         log_changes(logger, before, now)

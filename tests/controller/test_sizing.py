@@ -1,4 +1,4 @@
-"""How many brokers serve a Ray cluster, and on which nodes: at its founding, and later."""
+"""Tests how many brokers a Ray cluster gets and on which nodes, both at bootstrap and later."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ GB = 10**9
 
 
 def ray_nodes(count, lasting):
-    """The last ones last, and they are in three zones, most of them in the first."""
+    """Build ``count`` nodes in three zones, mostly in the first. The last ``lasting`` nodes are permanent,
+    and the rest are spot instances.
+    """
     made = (
         RayNode(f"n{each:04}", "", "aaabc"[each % 5], is_transient=each < count - lasting)
         for each in range(count)
@@ -68,7 +70,9 @@ def test_more_founders_than_have_ids_are_refused():
 
 
 def joins(load, brokers=30, policy=None, **changes):
-    """The nodes on which brokers join, of a thousand, when each broker has this load."""
+    """Return the nodes on which new brokers join, in a cluster of 1,000 nodes in which every broker has this
+    load.
+    """
     state = image(brokers, *(tuple((each + more) % brokers for more in range(3)) for each in range(brokers)))
     observed = seen(state)
     free = {f"x{each}": Node(f"x{each}", is_transient=each % 2 == 0) for each in range(1000 - brokers)}
