@@ -254,7 +254,7 @@ class BrokerHost:
         self._launch = launch
         self._broker: Broker | None = None
         self._tunnels: Tunnels | None = None
-        self._recovered = "the journal is being read"
+        self._recovered = "reading the journal"
         self._stopping = asyncio.Lock()
         self._drain_watch: asyncio.Task[None] | None = None
 
@@ -315,7 +315,7 @@ class BrokerHost:
 
     async def keep_clients_out(self, is_out: bool) -> None:
         """Reject new clients while the cluster is being saved to the archive, or accept them again."""
-        assert self._broker is not None, "it runs"
+        assert self._broker is not None, "the broker must be running"
         self._broker.is_being_saved = is_out
 
     async def save_groups(self) -> tuple[Tail, int]:
@@ -324,7 +324,7 @@ class BrokerHost:
         Returns:
             The archived log segment (tail) that was written, and the cluster's feature level.
         """
-        assert self._broker is not None, "it runs"
+        assert self._broker is not None, "the broker must be running"
         return await self._broker.save_groups(), self._broker.feature_level
 
     async def has_data(self) -> bool:
@@ -452,7 +452,7 @@ class BrokerHost:
 
     async def ready(self) -> None:
         """Wait until the broker is registered with the metadata group."""
-        assert self._broker is not None, "start() comes first"
+        assert self._broker is not None, "start() must be called first"
         await self._broker.ready()
 
     async def watch(self) -> tuple[str, bool]:
@@ -462,7 +462,7 @@ class BrokerHost:
             The reason for the failure, and whether the broker was removed from the cluster and must not be
             restarted.
         """
-        assert self._broker is not None, "start() comes first"
+        assert self._broker is not None, "start() must be called first"
         error = await asyncio.shield(self._broker.failed)
         return str(error), isinstance(error, ForeignDataDir)
 
@@ -482,7 +482,7 @@ class BrokerHost:
             ProtocolError: The message is not a valid tunnel message.
         """
         if self._tunnels is None:
-            raise NotRunning("the actor has no broker")
+            raise NotRunning("the broker of this actor is not running")
         return await self._tunnels.exchange(message)
 
     async def stop(self) -> None:

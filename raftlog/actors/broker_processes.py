@@ -238,7 +238,7 @@ class RayBrokerProcesses:
         try:
             draining, without_cpus = draining_nodes(), _workers_without_cpus()
         except Exception as error:  # Ray raises many kinds of errors while its control store (GCS) is down
-            raise Busy(f"Ray does not list its nodes: {error}") from error
+            raise Busy(f"cannot list the nodes of the Ray cluster: {error}") from error
         # A usable node is probed only once, because every task resets the autoscaler's idle timer.
         for node_id in self._nodes.keys() - self._disks.keys() - draining.keys():
             self._run_once(node_id, self._probe_node(node_id))
@@ -268,7 +268,7 @@ class RayBrokerProcesses:
             nodes = alive_nodes()
             groups = await self._groups.of({node.node_id: node.host for node in nodes.values()})
         except Exception as error:  # Ray raises many kinds of errors while its control store (GCS) is down
-            raise Busy(f"Ray does not list its nodes: {error}") from error
+            raise Busy(f"cannot list the nodes of the Ray cluster: {error}") from error
         return {each: msgspec.structs.replace(node, group=groups[each]) for each, node in nodes.items()}
 
     async def start(self, action: StartBroker) -> None:
@@ -299,7 +299,9 @@ class RayBrokerProcesses:
             self._tasks.discard(task)
             self._in_progress.discard(what)
             if not task.cancelled() and task.exception() is not None:
-                logger.error("%s of %s failed", what, self.spec.name, exc_info=task.exception())
+                logger.error(
+                    "background task %s of cluster %s failed", what, self.spec.name, exc_info=task.exception()
+                )
             self._wake()
 
         task.add_done_callback(done)
@@ -320,11 +322,13 @@ class RayBrokerProcesses:
         try:
             renamed = await asyncio.wait_for(asyncio.gather(*refs), FIRST_CALL_TIMEOUT_S)
         except TimeoutError:
-            raise RequestTimeout("a node of the Ray cluster does not rename its old data") from None
+            raise RequestTimeout(
+                "timed out waiting for a Ray node to rename the previous cluster's data folders"
+            ) from None
         except RayError as error:
-            raise DataDirError(f"the old data cannot be renamed: {error}") from error
+            raise DataDirError(f"cannot rename the previous cluster's data folders: {error}") from error
         for path in (path for paths in renamed for path in paths):
-            logger.warning("%s has data of the cluster before, which are not used any more", path)
+            logger.warning("%s holds data of the previous cluster, and is no longer used", path)
 
     async def probe(self, node_ids: Iterable[str]) -> list[NodeProbe]:
         """Ask these nodes for their raftlog version and for the broker data that they hold.
@@ -351,14 +355,15 @@ class RayBrokerProcesses:
             )
         except TimeoutError:
             raise RequestTimeout(
-                f"a node of the Ray cluster has not listed its data within {FIRST_CALL_TIMEOUT_S:g} s",
-                hint="try again: a busy node takes long to start a task; `ray status` lists the nodes",
+                f"a Ray node did not list its data directory within {FIRST_CALL_TIMEOUT_S:g} s",
+                hint="try again, because a busy node is slow to start a task; `ray status` lists the nodes",
             ) from None
         probes = _of_living_nodes(dict(zip(node_ids, answers, strict=True)))
         versions = {probe.version for probe in probes}
         if versions - {software_version()}:
             raise IncompatibleVersion(
-                f"nodes have raftlog {', '.join(sorted(versions))}, the head node has {software_version()}"
+                "every node must have the same raftlog version, but the nodes have "
+                f"{', '.join(sorted(versions))} and the head node has {software_version()}"
             )
         for probe in probes:
             if probe.unsafe and not probe.identities:
@@ -400,10 +405,10 @@ class RayBrokerProcesses:
             answers = await asyncio.wait_for(asyncio.gather(*asked), FIRST_CALL_TIMEOUT_S)
         except TimeoutError:
             raise RequestTimeout(
-                f"a node of the Ray cluster has not read its metadata within {FIRST_CALL_TIMEOUT_S:g} s"
+                f"a Ray node did not read its brokers' metadata logs within {FIRST_CALL_TIMEOUT_S:g} s"
             ) from None
         except RayError as error:
-            raise DataDirError(f"the metadata in {data_dir} cannot be read: {error}") from error
+            raise DataDirError(f"cannot read the metadata logs in {data_dir}: {error}") from error
         return {broker_id: log for answer in answers for broker_id, log in answer.items()}
 
     async def _probe_node(self, node_id: str) -> None:
@@ -416,7 +421,9 @@ class RayBrokerProcesses:
         except RaftlogError as error:
             self._disks.pop(node_id, None)
             if self._unusable.get(node_id) != error.message:
-                logger.warning("node %s gets no broker of %s: %s", node_id, self.spec.name, error)
+                logger.warning(
+                    "node %s cannot run a broker of cluster %s: %s", node_id, self.spec.name, error
+                )
             self._unusable[node_id] = error.message
             # Frequent probes would keep an autoscaled node from ever being idle.
             is_autoscaled = node_id in self._nodes and self._nodes[node_id].group is not None
@@ -458,7 +465,12 @@ class RayBrokerProcesses:
             work = join_cluster.options(**options).remote(self.spec.data_dir, joining, node.zone)
             broker_id: int = await asyncio.wait_for(work, FIRST_CALL_TIMEOUT_S)
         except (RayError, RaftlogError, TimeoutError) as error:
-            logger.warning("no new broker of %s on node %s yet: %s", self.spec.name, node.node_id, error)
+            logger.warning(
+                "a new broker of cluster %s could not join on node %s yet: %s",
+                self.spec.name,
+                node.node_id,
+                error,
+            )
             return
         self._log("broker_joined", broker_id, f"has joined on node {node.node_id}", node=node.node_id)
         self.add_data(broker_id, node.node_id)
@@ -584,7 +596,12 @@ class RayBrokerProcesses:
         except (ValueError, KeyError) as error:
             # ValueError: the name of the previous actor is not free yet. KeyError: the node has just died.
             self.start_errors[broker_id] = str(error)
-            logger.info("broker %d of %s is not placed yet: %s", broker_id, self.spec.name, error)
+            logger.info(
+                "cannot create the actor for broker %d of cluster %s yet: %s",
+                broker_id,
+                self.spec.name,
+                error,
+            )
             await asyncio.sleep(_RETRY_S)
             return
         try:
@@ -602,7 +619,7 @@ class RayBrokerProcesses:
             if not isinstance(error, RayActorError):
                 ray.kill(actor)
             self.start_errors[broker_id] = why = str(error) or _timeout_message(node_id)
-            self._log("broker_not_started", broker_id, f"does not start: {why}")
+            self._log("broker_not_started", broker_id, f"failed to start: {why}")
             await asyncio.sleep(_RETRY_S)
             return
         self.add_running(broker_id, actor, info)
@@ -631,7 +648,7 @@ class RayBrokerProcesses:
         while not (await asyncio.wait({started}, timeout=CALL_TIMEOUT_S))[0]:
             what, busy_s = await asyncio.wait_for(actor.progress.remote(), CALL_TIMEOUT_S)
             if what == before and busy_s - busy_before_s < _BUSY_S:
-                raise TimeoutError(f"it does nothing: {what}")
+                raise TimeoutError(f"the broker made no progress while starting (last step: {what})")
             before, busy_before_s = what, busy_s
             self.start_errors[broker_id] = f"starting: {what}"
             self._log("broker_starting", broker_id, f"is starting: {what}")
@@ -668,7 +685,7 @@ class RayBrokerProcesses:
         except RayActorError:
             return None
         except TimeoutError:
-            logger.warning("broker %d of %s does not answer", broker_id, self.spec.name)
+            logger.warning("broker %d of cluster %s is not responding", broker_id, self.spec.name)
         return actor
 
     async def _watch(self, broker_id: int, actor: Actor) -> None:
@@ -704,7 +721,7 @@ class RayBrokerProcesses:
             try:
                 found += await asyncio.wait_for(actor.clients.remote(), PING_TIMEOUT_S)
             except (RayError, TimeoutError) as error:
-                logger.info("a broker does not list its clients: %s", error)
+                logger.info("cannot list the clients of a broker: %s", error)
         return found
 
     async def stop(self) -> None:
@@ -740,15 +757,15 @@ def _of_living_nodes(answers: Mapping[str, NodeProbe | BaseException]) -> list[N
             raise error
         if node_id in alive_nodes():
             raise IncompatibleVersion(
-                f"a node of the Ray cluster cannot run raftlog ({error}): install it in the image or "
-                "environment of every node"
+                f"a Ray node cannot run raftlog ({error}): install it in the image or environment of "
+                "every node"
             ) from error
     return [each for each in answers.values() if isinstance(each, NodeProbe)]
 
 
 def _timeout_message(node_id: str, seconds: float = CALL_TIMEOUT_S) -> str:
     """Describe an actor call that timed out, because TimeoutError has no message of its own."""
-    return f"its actor was not placed on node {node_id}, or did not answer, within {seconds:g} s"
+    return f"its actor was not placed on node {node_id}, or did not respond, within {seconds:g} s"
 
 
 async def cancel(tasks: Iterable[asyncio.Task[object]]) -> None:

@@ -81,7 +81,9 @@ class ClusterArchive:
         if bucket is None or newest is None:
             if spec.cut is not None:
                 path = "" if bucket is None else bucket.url
-                raise DataNotFound(f"there is no archive with a cut {spec.cut}", path=path, hint="")
+                raise DataNotFound(
+                    f"cannot restore cut {spec.cut}: there is no archive that contains it", path=path, hint=""
+                )
             await processes.found(where)
             if bucket is not None:
                 await take(bucket, cluster_id, None, now_ms(), take_over=take_over)
@@ -100,8 +102,9 @@ class ClusterArchive:
 
         def tell() -> None:
             self.waits_for = (
-                f"a sign of life of the cluster that has used the archive {bucket.url}, for two minutes at "
-                "most (if that one is gone for sure, start again with --take-over, which does not wait)"
+                f"a sign of life from the cluster that last used the archive {bucket.url}, for at most "
+                "two minutes (if you are sure that it has stopped, start again with --take-over to skip "
+                "the wait)"
             )
 
         self.waits_for = f"the archive {bucket.url} to be read"
@@ -138,8 +141,9 @@ class ClusterArchive:
         spec = self._processes.spec
         if spec.cut is not None:
             raise ConfigError(
-                f"cut={spec.cut}: the cluster has its data in {spec.data_dir}, and would go on with those",
-                hint="name an empty data directory",
+                f"cannot restore cut={spec.cut}: {spec.data_dir} already holds the cluster's data, which "
+                "would be used instead",
+                hint="specify an empty data directory",
             )
         claim = ArchiveClaim(self._open_folder, cluster_id, log, take_over=spec.take_over)
         self._claim = await (claim.move if spec.moves_archive else claim.keep)(self._url, now_ms())
@@ -164,5 +168,5 @@ class ClusterArchive:
                 await leave(left, cluster_id, command.url or NO_ARCHIVE, now_ms())
         except (ArchiveUnavailable, ArchiveRefused) as error:
             self.warnings.append(
-                f"the old archive does not say that the cluster has left it: {error.message}"
+                f"could not record in the old archive that the cluster has left it: {error.message}"
             )

@@ -59,7 +59,7 @@ def plan_cluster(
             inconsistent.
     """
     if not nodes:
-        raise ConfigError("no node of the Ray cluster offers CPUs, and brokers run only on nodes that do")
+        raise ConfigError("brokers need a node that offers CPUs, but no node of the Ray cluster offers CPUs")
     where: dict[int, list[str]] = {}
     found: dict[int, Identity | None] = {}
     for probe in probes:
@@ -67,8 +67,8 @@ def plan_cluster(
             before = found.setdefault(broker_id, identity)
             if before is not None and before.disk_id != identity.disk_id:
                 raise ForeignDataDir(
-                    f"two nodes have different data of broker {broker_id} of cluster {spec.name!r}: "
-                    "move away the directory that does not belong to it"
+                    f"two nodes have different data for broker {broker_id} of cluster {spec.name!r}: move "
+                    "away the directory that does not belong to this cluster"
                 )
             where.setdefault(broker_id, []).append(probe.node_id)
     at_least = ceil((spec.brokers or 0) / spec.brokers_per_node)
@@ -76,20 +76,22 @@ def plan_cluster(
     count = spec.brokers if spec.brokers is not None else usual_brokers(sites, spec.brokers_per_node)
     if not found:
         if damaged := [folder for probe in probes for folder in probe.damaged]:
-            raise DataDirError(f"the identities of brokers are damaged: {', '.join(damaged)}")
+            raise DataDirError(
+                f"the identity files in these broker folders are damaged: {', '.join(damaged)}"
+            )
         if count < 1:
-            raise ConfigError(f"brokers={count}: a cluster needs at least one")
+            raise ConfigError(f"brokers must be at least 1, got {count}")
         found = dict.fromkeys(range(count))
     interrupted = half_restored(found)
     if interrupted is not None and not has_archive:
         raise DataDirError(
-            f"cluster {spec.name!r} was to go on from an archive, and that was interrupted: start it "
-            "with the same archive again"
+            f"the restore of cluster {spec.name!r} from its archive was interrupted: start it again with "
+            "the same archive"
         )
     plan = interrupted or decide(spec.name, found)
     if spec.new_id and plan.cluster_id != spec.new_id:
         if any(found.values()):
-            raise DataNotNew(f"{spec.data_dir} already has data of a cluster {plan.cluster_name!r}")
+            raise DataNotNew(f"{spec.data_dir} already holds the data of cluster {plan.cluster_name!r}")
         plan = dataclasses.replace(plan, cluster_id=spec.new_id)
     # Bootstrap only if a broker that may run has no identity yet. In any other case a missing identity means
     # lost data, and that folder must not be bootstrapped again.
@@ -117,7 +119,7 @@ def plan_cluster(
     _check_majority(spec, plan, found, assigned, logs)
     chosen = {node.node_id for node in assigned.values()}
     if is_founding and (unsafe := [each.unsafe for each in probes if each.unsafe and each.node_id in chosen]):
-        raise ConfigError(unsafe[0], hint="name an absolute path on a disk that outlives the job")
+        raise ConfigError(unsafe[0], hint="specify an absolute path on a disk that outlives the job")
     return ClusterPlan(plan, assigned, is_founding, recent)
 
 
@@ -141,9 +143,9 @@ def _check_majority(
     voters = list(plan.brokers) if recent is None else recent.voters
     missing = [each for each in voters if each not in assigned]
     raise MajorityLost(
-        f"brokers {_listed(voters)} decide on the metadata of cluster {spec.name!r}, and the data of "
-        f"{len(missing)} of them ({_listed(missing)}) are not in {spec.data_dir}, so there is no majority: "
-        "bring back their nodes or directories, or see `raftlog recover` if they are lost for good",
+        f"brokers {_listed(voters)} are the metadata voters of cluster {spec.name!r}, but the data of "
+        f"{len(missing)} of them ({_listed(missing)}) is not in {spec.data_dir}, so there is no majority: "
+        "bring back their nodes or directories, or see `raftlog recover` if they are permanently lost",
         cluster_id=plan.cluster_id,
     )
 

@@ -113,7 +113,7 @@ def record_data_dir(cluster: str, cluster_id: str, data_dir: str, archive: str =
         Path(new.name).replace(file)
     except OSError as error:
         logger.warning(
-            "the data directory of cluster %r cannot be recorded (%s): name it at the next start",
+            "cannot record the data directory of cluster %r (%s): specify it explicitly at the next start",
             cluster,
             error,
         )
@@ -147,7 +147,7 @@ def _recorded() -> Iterator[KnownDataDir]:
                 file.unlink(missing_ok=True)
                 continue
         except (OSError, msgspec.DecodeError) as error:
-            logger.warning("%s cannot be read and is ignored: %s", file, error)
+            logger.warning("ignoring %s, which cannot be read: %s", file, error)
             continue
         yield place
 
@@ -258,12 +258,12 @@ def _not_found(cluster: str, known: Known, others: list[str]) -> DataNotFound:
     place = known.place
     had = f"cluster {cluster!r} has run here before, with its data in {place.path}"
     what = {
-        State.ASTRAY: f"and {place.data_dir!r}, as it was named, is another directory now",
-        State.UNMOUNTED: f"and the disk that was mounted at {place.mount} is missing: mount it",
-    }.get(known.state, "and they are not there any more")
-    also = f"; data of another cluster with that name are in {', '.join(others)}" if others else ""
+        State.ASTRAY: f"but its data_dir {place.data_dir!r} now refers to a different directory",
+        State.UNMOUNTED: f"but the disk that was mounted at {place.mount} is missing: mount it",
+    }.get(known.state, "but the data is no longer there")
+    also = f"; another cluster with that name has its data in {', '.join(others)}" if others else ""
     if place.archive and known.state is State.GONE:
         name = None if cluster == "default" else cluster
         start = shell_command("raftlog start", archive=place.archive, cluster=name)
-        also += f"; if they are lost, {start} goes on from its archive"
+        also += f"; if the data is lost, {start} restores the cluster from its archive"
     return DataNotFound(f"{had}, {what}{also}", path=place.path)

@@ -137,7 +137,7 @@ def start(options: StartOptions) -> Bootstrap:
             running.moves_archive and running.config.get("archive") == archive
         )
         if options.new or not is_moved or spec.cut not in (None, running.cut):
-            raise AlreadyRunning(f"cluster {name!r} runs already, with its data in {running.data_dir}")
+            raise AlreadyRunning(f"cluster {name!r} is already running, with its data in {running.data_dir}")
         if running.ephemeral and not spec.ephemeral:
             _check_may_join_ephemeral(spec)
     else:
@@ -148,7 +148,11 @@ def start(options: StartOptions) -> Bootstrap:
         for field, value in spec.unlike(running, usual_dir).items()
     )
     if kept:
-        logger.warning("cluster %r runs already, with %s: stop and start it to change that", name, kept)
+        logger.warning(
+            "cluster %r is already running with %s: stop it and start it again to change these settings",
+            name,
+            kept,
+        )
     return bootstrap
 
 
@@ -182,16 +186,20 @@ def _run(
             raise  # the actor stays, and starts the cluster as soon as enough nodes are back
         ray.kill(actor)
         if isinstance(error, DataDirLocked):  # for example, two scripts are running at once
-            hint = "ephemeral=True (--ephemeral) takes a directory of its own, which goes at the end"
+            hint = (
+                "ephemeral=True (--ephemeral) uses a separate directory, which is deleted when the "
+                "cluster stops"
+            )
             raise DataDirLocked(error.message, **error.details | {"hint": hint}) from None
         if not only_recovers:
             raise
     except GetTimeoutError:
         activity = _activity(actor)
-        what = f"waits for {activity}, and" if activity else "was not placed on the head node, or"
+        what = f"is waiting for {activity}, and" if activity else "was not placed on the head node, or"
         raise RequestTimeout(
-            f"the metadata actor of cluster {name!r} {what} has not started the cluster "
-            f"within {START_TIMEOUT_S:g} s; it continues: start again to wait, or shut it down"
+            f"the metadata actor of cluster {name!r} {what} has not started the cluster within "
+            f"{START_TIMEOUT_S:g} s; it is still trying: start again to keep waiting, or shut the cluster "
+            "down"
         ) from None
     _wait_until_name_is_free(name)
     return _run(spec, usual_dir, may_replace=False)
@@ -249,9 +257,11 @@ def _choose_archive(options: StartOptions, configured: str | None, environment: 
     """
     named = options.move_archive or options.archive or configured
     if options.move_archive == "":
-        raise ConfigError(f"move_archive='' should be a URL, or {NO_ARCHIVE!r}")
+        raise ConfigError(f"move_archive must be a URL or {NO_ARCHIVE!r}, got ''")
     if options.ephemeral and named is not None:
-        raise ConfigError("an ephemeral cluster has no archive, because its data goes when it ends")
+        raise ConfigError(
+            "an ephemeral cluster cannot have an archive, because its data is deleted when it stops"
+        )
     if options.ephemeral or options.move_archive == NO_ARCHIVE:
         return None
     return named or environment.archive
@@ -297,12 +307,12 @@ def _find(name: str, timeout: float) -> Bootstrap:
             if left <= 0:
                 is_slow = isinstance(error, GetTimeoutError)
                 raise NotRunning(
-                    f"the metadata actor of cluster {name!r} does not answer within {timeout:g} s"
+                    f"the metadata actor of cluster {name!r} did not respond within {timeout:g} s"
                     + ("" if is_slow else f" ({_reason(error)})"),
-                    hint="it exists, and is slow or still starts the cluster: try again, or look at its log "
-                    "on Ray's head node"
+                    hint="the actor exists, but is slow or is still starting the cluster: try again, or "
+                    "check its log on Ray's head node"
                     if is_slow
-                    else "Ray restarts it: try again, or look at Ray's head node",
+                    else "Ray will restart the actor: try again, or check Ray's head node",
                 ) from error
             time.sleep(_POLL_S)  # Ray may be restarting the actor
 
@@ -382,7 +392,7 @@ def broker_actor(name: str, broker_id: int) -> Actor:
 
     actor = find_broker(name, broker_id)
     if actor is None:
-        raise NotRunning(f"no broker {broker_id} of cluster {name!r} runs")
+        raise NotRunning(f"broker {broker_id} of cluster {name!r} is not running")
     return actor
 
 
@@ -405,7 +415,7 @@ def _check_attached() -> None:
     user has left one Ray cluster to join another, that would reconnect the process to the old cluster.
     """
     if not ray.is_initialized():
-        raise NotRunning("this process has left its Ray cluster")
+        raise NotRunning("this process is no longer connected to its Ray cluster")
 
 
 def _call(actor: Actor, method: str, *args: object, timeout: float) -> Any:
@@ -441,7 +451,7 @@ def _wait_until_name_is_free(name: str) -> None:
         except (ValueError, RayError):
             return
         time.sleep(_POLL_S)
-    logger.warning("Ray still knows the metadata actor of %r", name)
+    logger.warning("the killed metadata actor of cluster %r is still registered with Ray", name)
 
 
 def _init_ray() -> None:
@@ -458,7 +468,7 @@ def _init_ray() -> None:
     else:
         return
     logger.info("no Ray cluster found: starting a local one")  # outside `except`, so errors do not chain
-    with waiting_for("a local Ray to start"):
+    with waiting_for("a local Ray cluster to start"):
         ray.init(address="local", include_dashboard=False)
 
 
@@ -511,7 +521,7 @@ def _wait_until_it_listens(address: str, who: str, patience_s: float) -> None:
                 return
             except OSError as error:
                 if time.monotonic() >= end:
-                    raise NoRay(f"no Ray cluster answers at {who}: {error}") from error
+                    raise NoRay(f"no Ray cluster responds at {who}: {error}") from error
             time.sleep(_POLL_S)
 
 
@@ -524,7 +534,7 @@ def _check_grpc(connection: socket.socket) -> None:
     connection.sendall(_HTTP2_HELLO)
     answer = connection.recv(len(_HTTP2_SETTINGS), socket.MSG_WAITALL)
     if answer[3:4] != _HTTP2_SETTINGS[3:4]:
-        raise ConnectionError("another program listens there")
+        raise ConnectionError("a program other than Ray is listening on that port")
 
 
 def _check_recorded() -> str | None:
@@ -550,7 +560,7 @@ def _check_recorded() -> str | None:
         return next(iter(here))
     if recorded and _HOST_AND_PORT.fullmatch(recorded):
         was_here = not here and is_of_this_machine(recorded)
-        who = f"{recorded}, the address of the last one on this machine"
+        who = f"{recorded}, the address that Ray last used on this machine"
         _wait_until_it_listens(recorded, who, 0.0 if was_here else _HEAD_TIMEOUT_S)
     return recorded
 
@@ -562,20 +572,19 @@ def _attach(**settings: Any) -> None:
     if named and _HOST_AND_PORT.fullmatch(named):
         _wait_until_it_listens(named, f"RAY_ADDRESS={named}", _HEAD_TIMEOUT_S)
     try:
-        with waiting_for("an answer of Ray" + (f" at RAY_ADDRESS={named}" if named else "")):
+        with waiting_for("a response from Ray" + (f" at RAY_ADDRESS={named}" if named else "")):
             ray.init(address="auto", **settings)
     except (ConnectionError, AuthenticationError) as error:  # one is a subclass only from Ray 2.61 on
         if not found:
-            raise NoRay("no Ray cluster runs here") from error
+            raise NoRay("no Ray cluster is running on this machine") from error
         where = f"RAY_ADDRESS={named}" if named else found
         if isinstance(error, AuthenticationError):
             raise NoRay(
-                f"the Ray cluster at {where} does not get a token that it knows: {_reason(error.message)}",
+                f"the Ray cluster at {where} requires a valid authentication token: {_reason(error.message)}",
                 hint="set RAY_AUTH_MODE=token, and copy the head's ~/.ray/auth_token or set RAY_AUTH_TOKEN",
             ) from error
         raise NoRay(
-            f"the Ray cluster at {where} does not answer, or does not know this process's token: "
-            f"{_reason(error)}"
+            f"the Ray cluster at {where} did not respond, or rejected this process's token: {_reason(error)}"
         ) from error
 
 

@@ -125,7 +125,7 @@ class ClusterHost:
         """
         _exit_on_bug(task)
         if not task.cancelled() and task.exception() is not None:
-            logger.warning("cluster %s does not run yet: %s", self._processes.spec.name, task.exception())
+            logger.warning("cluster %s is not running yet: %s", self._processes.spec.name, task.exception())
             self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._try_to_start)
 
     def _wake_controller(self) -> None:
@@ -156,7 +156,7 @@ class ClusterHost:
 
     def _bootstrap(self) -> Bootstrap:
         plan = self._processes.plan
-        assert plan is not None, "it has begun"
+        assert plan is not None, "the cluster must have started"
         addresses = tuple(info.address[1:] for _, info in self._processes.running.values())
         uses_tls = self._client is not None and self._client.connections.uses_tls
         return Bootstrap(plan.cluster_name, plan.cluster_id, plan.secret, addresses, uses_tls=uses_tls)
@@ -194,7 +194,7 @@ class ClusterHost:
             RaftlogError: The metadata could not be read from any broker.
         """
         await asyncio.shield(self._started)
-        assert self._controller is not None, "it has begun"
+        assert self._controller is not None, "the cluster must have started"
         moves = await self._controller.plan()
         if begin:
             self._controller.wake()
@@ -259,14 +259,14 @@ class ClusterHost:
                 if await is_complete(bucket, tails):
                     break
             else:
-                raise Busy("some partitions have no leader, or another one each time")
+                raise Busy("some partitions have no leader, or their leader keeps changing")
             await save(bucket, plan.cluster_id, saved[0][1], tails, now_ms())
         except BaseException as error:
             await processes.keep_clients_out(False)
             if isinstance(error, ClusterInUse) or not isinstance(error, RayError | RaftlogError):
                 raise
             cause = getattr(error, "cause", error)
-            hint = "force=True (--force) stops without that: then the newest data is on the disks alone"
+            hint = "force=True (--force) stops without saving, which leaves the newest data only on the disks"
             message = getattr(cause, "message", str(cause))
             raise ArchiveUnavailable(
                 f"cannot save the cluster in {bucket.url}: {message}", hint=hint
@@ -288,13 +288,14 @@ class ClusterHost:
                 if url := (await controller.newest_metadata()).archive:
                     return url
             except RaftlogError as error:
-                logger.warning("the metadata does not say now whether there is an archive: %s", error)
+                logger.warning("cannot read from the metadata whether the cluster has an archive: %s", error)
             if wanted is None:
                 return ""
             await asyncio.sleep(1.0)
         raise ArchiveUnavailable(
-            f"the cluster does not use its archive {wanted} yet, so nothing was saved there",
-            hint="after an upgrade, `raftlog upgrade` begins that; force=True (--force) stops without it",
+            f"the cluster is not using its archive {wanted} yet, so nothing was saved there",
+            hint="after an upgrade, run `raftlog upgrade` to enable the archive; force=True (--force) "
+            "stops without saving",
         )
 
     # -- starting the cluster --------------------------------------------------------------------------------
@@ -356,7 +357,7 @@ class ClusterHost:
             logger,
             logging.INFO,
             "cluster_running",
-            "cluster %s runs with %d brokers: %s",
+            "cluster %s is running with %d brokers: %s",
             processes.spec.name,
             len(processes.running),
             how,
@@ -392,17 +393,19 @@ class ClusterHost:
         its shutdown.
         """
         processes = self._processes
-        assert processes.plan is not None, "it has begun"
+        assert processes.plan is not None, "the cluster must have started"
         while True:
             try:
                 url = await processes.archive()
                 if url:
                     await take(open_bucket(url, exists=True), processes.plan.cluster_id, None, now_ms())
             except ArchiveInUse as error:
-                logger.error("cluster %s lets no new clients in: %s", processes.spec.name, error)
+                logger.error("cluster %s is not accepting new clients: %s", processes.spec.name, error)
                 return
             except RaftlogError as error:
-                logger.warning("cluster %s may let no new clients in yet: %s", processes.spec.name, error)
+                logger.warning(
+                    "cluster %s may not be accepting new clients yet: %s", processes.spec.name, error
+                )
                 await asyncio.sleep(RETRY_S)
             else:
                 await processes.keep_clients_out(False)
@@ -448,7 +451,9 @@ class ClusterHost:
                 launch: BrokerLaunch = await asyncio.wait_for(actor.launch.remote(), PING_TIMEOUT_S)
                 info: BrokerInfo = await asyncio.wait_for(actor.start.remote(), CALL_TIMEOUT_S)
             except (RayError, TimeoutError) as error:
-                logger.warning("broker %d of %s does not answer: %s", broker_id, processes.spec.name, error)
+                logger.warning(
+                    "broker %d of cluster %s is not responding: %s", broker_id, processes.spec.name, error
+                )
                 continue  # the broker's node may have just died without Ray having noticed
             running[broker_id] = launch, info
             processes.spec = msgspec.structs.replace(
@@ -474,13 +479,15 @@ class ClusterHost:
             restore = shell_command(
                 "raftlog archive restore", archive=url, cluster=None if name == "default" else name
             )
-            raise DataDirError(f"{lost.message}; {restore} goes on from its archive instead") from None
+            raise DataDirError(
+                f"{lost.message}; alternatively, {restore} restores the cluster from its archive"
+            ) from None
         if bucket is None or cut is None or not cut.tails:
             raise DataDirError(lost.message) from None
         if not self._processes.spec.take_over:
             raise DataDirError(
-                f"{lost.message}; take_over=True (--take-over) goes on from what the archive had at "
-                f"{cut.time}"
+                f"{lost.message}; take_over=True (--take-over) restores the cluster from its archive as "
+                f"of {cut.time}"
             ) from lost
         await Takeover(bucket, "", cut, self._processes.spec.cut).prepare(mends=False)
         await self._processes.set_aside(nodes, lost.cluster_id)

@@ -67,7 +67,7 @@ async def wait_until_node_stops(node_id: str, *, is_transient: bool, leads: Call
         try:
             deadline_ms = (await asyncio.to_thread(draining_nodes)).get(node_id, 0)
         except Exception as error:  # noqa: BLE001 - whatever Ray raises while its control store (GCS) is down
-            logger.debug("Ray does not list its draining nodes: %s", error)
+            logger.debug("cannot list the draining nodes of the Ray cluster: %s", error)
     wait_s = _seconds_until(deadline_ms) - _CLOSE_S
     close_at = loop.time() + (wait_s if is_transient else min(wait_s, _HANDOVER_S))
     while loop.time() < close_at and (is_transient or leads()):  # noqa: ASYNC110 - no event covers all replicas

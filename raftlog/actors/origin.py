@@ -34,17 +34,17 @@ class Origin(GrowingStruct, frozen=True):
     _first_fields = 4
 
     def __str__(self) -> str:
-        how = "runs already" if self.how == "adopted" else self.how
+        how = "already running" if self.how == "adopted" else self.how
         said = f"{how}, with its data in {self.data_dir}"
         if self.share is not None:
             said += (
-                f"; brokers run on {self.share[0]} of {self.share[1]} nodes, and more join when data or load "
-                "ask for it (or say brokers=N)"
+                f"; brokers run on {self.share[0]} of {self.share[1]} nodes, and more join when the data "
+                "or load requires it (or set brokers=N)"
             )
         if self.how != "founded":
             return said
         if self.is_emptied:
-            said += "; the data that an earlier cluster with that name had there are gone"
+            said += "; an earlier cluster with that name used this directory, but its data is gone"
         if self.others:
             said += f"; another cluster with that name has its data in {', '.join(self.others)}"
         return said

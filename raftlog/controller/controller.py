@@ -156,7 +156,7 @@ class Controller:
             try:
                 await self.step()
             except RaftlogError as error:
-                logger.info("the controller continues later: %s", error)
+                logger.info("the reconcile pass failed and will be retried: %s", error)
                 self.settled_since = None
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(BUSY_S if self.settled_since is None else IDLE_S):
@@ -310,7 +310,7 @@ class Controller:
         again, because another controller may have changed it.
         """
         if self._epoch is not None and self._epoch != image.controller_epoch:
-            logger.warning("another controller has taken control: this one pauses")
+            logger.warning("another controller has taken control, so this one is pausing")
             self._yield_control()
         if self._epoch is None and self._loop.time() >= self._yields_until:
             self._epoch = await self._call(TakeControl())
@@ -324,7 +324,7 @@ class Controller:
 
     async def _change(self, commands: list[AssignReplicas | RemoveLostBroker]) -> None:
         epoch = self._epoch
-        assert epoch is not None, "in control"
+        assert epoch is not None, "the controller must be in control"
         for first in range(0, len(commands), _COMMANDS_AT_ONCE):
             some = commands[first : first + _COMMANDS_AT_ONCE]
             errors = await asyncio.gather(*(self._order(action, epoch) for action in some))

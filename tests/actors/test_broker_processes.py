@@ -45,7 +45,7 @@ class FakeBroker:
     def __init__(self) -> None:
         self.has_data = Call(0.1, True)
         self.start = Call(5.0)
-        self.progress = Call(0.1, ("the journal is being read", 0.0))
+        self.progress = Call(0.1, ("reading the journal", 0.0))
         self.stop = Call(0.1)
 
 

@@ -107,14 +107,16 @@ def test_data_that_are_gone_lead_to_the_archive(node: Path) -> None:
     shutil.rmtree(node / "a")
     with pytest.raises(DataNotFound) as caught:
         chosen()
-    assert re.search(r"if they are lost, `raftlog start --archive \S*bucket/folder", for_shell(caught.value))
+    assert re.search(
+        r"if the data is lost, `raftlog start --archive \S*bucket/folder", for_shell(caught.value)
+    )
     assert "secret" not in str(caught.value)
 
 
 def test_data_that_have_moved_are_asked_for_and_found_again(node: Path) -> None:
     run_on(node / "a")
     (node / "a").rename(node / "b")
-    with pytest.raises(DataNotFound, match=f"data in {node}/a, and they are not there"):
+    with pytest.raises(DataNotFound, match=f"data in {node}/a, but the data is no longer there"):
         chosen()
     run_on(node / "b")
     assert chosen() == str(node / "b")
@@ -126,7 +128,7 @@ def test_what_took_the_place_of_the_data_is_not_taken_for_them(node: Path) -> No
     run_on(node / "b")
     record_data_dir("c", cluster_id, str(node / "a"))
     run_on(node / "a", cluster_id="nobody's")
-    with pytest.raises(DataNotFound, match=f"another cluster with that name are in {node}/b"):
+    with pytest.raises(DataNotFound, match=f"another cluster with that name has its data in {node}/b"):
         chosen()
 
 
@@ -151,7 +153,7 @@ def test_variables_are_those_of_the_node(node: Path, monkeypatch: pytest.MonkeyP
     run_on("$DISK/data")
     assert chosen() == "$DISK/data"
     monkeypatch.setenv("DISK", str(node / "disk-2"))
-    with pytest.raises(DataNotFound, match=f"data in {node}/disk-1/data, and '\\$DISK/data'"):
+    with pytest.raises(DataNotFound, match=f"data in {node}/disk-1/data, but its data_dir '\\$DISK/data'"):
         chosen()
 
 
@@ -181,7 +183,7 @@ def test_notes_are_hints(node: Path, caplog: pytest.LogCaptureFixture) -> None:
     shutil.rmtree(node / "state")
     (node / "state").write_text("a file")
     run_on(node / "a")
-    assert "name it at the next start" in caplog.text
+    assert "specify it explicitly at the next start" in caplog.text
     assert chosen() == USUAL
 
 

@@ -76,7 +76,7 @@ def test_who_finds_the_data_in_use_hears_of_another_directory(monkeypatch: pytes
     monkeypatch.setattr(ray, "kill", killed.append)
     monkeypatch.setattr(launch, "MetadataActor", MagicMock())
     monkeypatch.setattr(launch, "_call", refuse)
-    with pytest.raises(DataDirLocked, match=r"process 7.*ephemeral=True \(--ephemeral\) takes"):
+    with pytest.raises(DataDirLocked, match=r"process 7.*ephemeral=True \(--ephemeral\) uses"):
         raftlog.start()
     assert killed, "the next start is another attempt"
 
@@ -97,15 +97,15 @@ def test_a_ray_address_at_which_nothing_listens(
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         monkeypatch.setenv("RAY_ADDRESS", address)
         for call in (raftlog.start, lambda: raftlog.connect("nobody")):
-            with pytest.raises(NoRay, match=f"no Ray cluster answers at RAY_ADDRESS={address}"):
+            with pytest.raises(NoRay, match=f"no Ray cluster responds at RAY_ADDRESS={address}"):
                 call()
         assert not told
         silent.listen()
         with answering(silent, b"-ERR unknown command 'PRI'\r\n"):
-            with pytest.raises(NoRay, match="another program listens there"):
+            with pytest.raises(NoRay, match="a program other than Ray is listening"):
                 raftlog.start()
             assert not told
-        with answering(silent, launch._HTTP2_SETTINGS), pytest.raises(NoRay, match="does not answer"):
+        with answering(silent, launch._HTTP2_SETTINGS), pytest.raises(NoRay, match="did not respond"):
             raftlog.start()
     assert told
 
@@ -146,14 +146,14 @@ def test_the_ray_that_ran_last_was_killed(
         silent.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         file.write_text(address)
-        with pytest.raises(NoRay, match=f"no Ray cluster answers at {address}"):
+        with pytest.raises(NoRay, match=f"no Ray cluster responds at {address}"):
             raftlog.connect("nobody")
         assert not told
         with pytest.raises(ConnectionError):
             raftlog.start()
         assert [each["address"] for each in told] == ["local"]
         monkeypatch.setattr(services, "find_gcs_addresses", lambda: ["127.0.0.1:1"])
-        with pytest.raises(NoRay, match=r"the Ray cluster at 127\.0\.0\.1:1 does not answer"):
+        with pytest.raises(NoRay, match=r"the Ray cluster at 127\.0\.0\.1:1 did not respond"):
             raftlog.connect("nobody")
         assert told[-1]["address"] == "auto", "Ray takes the one that runs"
 
@@ -181,10 +181,10 @@ def test_the_ray_that_ran_last_was_on_another_machine(
             waits = others.submit(raftlog.connect, "nobody")
             assert is_told.wait(60)
             silent.listen()  # the head node is back
-            with answering(silent, launch._HTTP2_SETTINGS), pytest.raises(NoRay, match="does not answer"):
+            with answering(silent, launch._HTTP2_SETTINGS), pytest.raises(NoRay, match="did not respond"):
                 waits.result()
     assert said[0] == (
-        f"waiting for the Ray cluster at {address}, the address of the last one on this machine"
+        f"waiting for the Ray cluster at {address}, the address that Ray last used on this machine"
     )
     assert told
 

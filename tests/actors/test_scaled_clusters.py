@@ -231,7 +231,7 @@ def test_who_has_left_counts_neither_for_nor_against_a_start(scaled: Callable[[i
         for disks in combinations(range(5), count):
             assert world.can_start(disks) is (len({0, 1, 2} & {*disks}) > 1), disks
     with pytest.raises(
-        MajorityLost, match=r"brokers 0, 1, 2 decide .* data of 2 of them \(0, 1\) are not in"
+        MajorityLost, match=r"brokers 0, 1, 2 are the metadata voters .* data of 2 of them \(0, 1\) is not in"
     ):
         world.plan([2, 3, 4])
     for broker_id, disk in world.stopped.items():  # the removed brokers' nodes return
