@@ -58,7 +58,7 @@ def test_it_says_why_replicas_are_behind_and_its_counts_agree() -> None:
             "broker 2 does not answer",
         )
         assert (cause["partitions"], cause["internal"], seen["brokers"][2]["behind"]) == (4, 8, 12)
-        assert "4 partitions (and 8 internal ones)" in browser.get("status")["says"]
+        assert "4 partitions (and 8 internal partitions)" in browser.get("status")["says"]
         broker = browser.get("brokers/2")
         assert (broker["holds"], broker["leads"], broker["behind"], broker["settings"]) == (12, 0, 12, None)
         for partition in browser.get("topics/orders")["partitions"]["rows"]:

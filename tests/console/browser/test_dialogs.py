@@ -56,7 +56,7 @@ def test_a_topic_is_made_changed_and_deleted(cluster: LocalCluster, pages: Pages
     pages.press("New topic…")
     pages.find("dialog")
     pages.type("orders", Keys.TAB, "3", Keys.TAB, Keys.TAB, "7x")
-    pages.wait_for("is no span of time", "dialog")
+    pages.wait_for("is not a valid duration", "dialog")
     pages.type(Keys.BACKSPACE, "d")
     pages.wait_for("raftlog topics create orders --partitions 3 --config retention_ms=7d", "dialog")
     assert "orders" not in cluster.log.topics()
@@ -172,7 +172,7 @@ def test_a_user_gets_a_permission_and_a_quota(cluster: LocalCluster, pages: Page
 
     pages.press("Permissions 0")
     pages.press("New permission…")
-    pages.type(MARKUP, Keys.TAB, Keys.TAB, Keys.TAB, "t", Keys.TAB, "ord", Keys.TAB, " ", Keys.TAB, " ")
+    pages.type(MARKUP, Keys.TAB, Keys.TAB, Keys.TAB, "n", Keys.TAB, "ord", Keys.TAB, " ", Keys.TAB, " ")
     pages.wait_for("read,write topic ord --prefix", "dialog")
     assert "this is the first ACL" in pages.text(".warnings")
     pages.press("Add the permission")

@@ -319,7 +319,7 @@ def test_a_broker_dies_while_the_page_is_open(cluster: LocalCluster, pages: Page
         pages.until(lambda: "All is well" not in pages.text("#health"))
         pages.find(".state[data-state=lost]")
         pages.wait_for("broker 1 does not answer", "[aria-label='Replicas that are behind']")
-        pages.until(lambda: pages.text().count("check that Ray runs") == 1)
+        pages.until(lambda: pages.text().count("check that Ray is running") == 1)
         pages.open(console, "/topics/orders", "unreachable")
         pages.open(console, "/brokers/1", "unreachable")
         # The records now come from the new leaders.
