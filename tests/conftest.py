@@ -52,11 +52,17 @@ def pytest_configure(config: pytest.Config) -> None:
     typer.testing._get_command = typer.main.get_command = cache(typer.main.get_command)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests that `make test` skips as slow: those in long.txt, and all Ray tests outside
-    test_everyday.py.
-    """
-    long = set(Path(__file__).with_name("long.txt").read_text(encoding="utf-8").splitlines())
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Mark as slow all Ray tests outside test_everyday.py, and the cases that ``slow_cases`` names."""
+    named, collected = set(), set()
     for item in items:
-        if item.nodeid in long or (item.get_closest_marker("ray") and item.path != EVERYDAY):
+        cases = item.get_closest_marker("slow_cases")
+        test, _, case = item.nodeid.removesuffix("]").partition("[")
+        collected.add((test, case))
+        named.update((test, each) for each in (cases.args if cases else ()))
+        if (test, case) in named or (item.get_closest_marker("ray") and item.path != EVERYDAY):
             item.add_marker(pytest.mark.slow)
+    # If the command line or --last-failed selects single cases, the others were never collected.
+    is_complete = not config.getoption("lf") and not any("::" in each for each in config.args)
+    if is_complete and (unknown := named - collected):
+        raise pytest.UsageError(f"slow_cases names cases that do not exist: {sorted(unknown)}")

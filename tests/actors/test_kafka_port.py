@@ -65,6 +65,7 @@ async def serve(launch: broker.BrokerLaunch) -> tuple[str, int]:
         await host.stop()
 
 
+@pytest.mark.slow
 def test_a_broker_serves_kafka_clients_at_any_port_if_its_own_is_taken(launch: Any, taken: int) -> None:
     host, port = asyncio.run(serve(launch(kafka_port=taken)))
     assert (host, port != taken) == ("127.0.0.1", True)

@@ -219,6 +219,7 @@ def test_only_commands_leave_ray_without_waiting_for_the_output_of_actors(
     assert at_exit == [ray.shutdown]
 
 
+@pytest.mark.slow
 def test_who_looks_for_a_cluster_does_not_import_brokers() -> None:
     """Ray unpickles the class of the metadata actor in each process that calls it."""
     code = (

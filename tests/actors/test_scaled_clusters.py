@@ -189,6 +189,7 @@ def scaled() -> Iterator[Callable[[int, int], Scaled]]:
         each.cluster.close()
 
 
+@pytest.mark.slow_cases("stop-4-2")
 @pytest.mark.parametrize(
     ("before", "after"),
     [(3, 1), (4, 2), pytest.param(5, 3, marks=pytest.mark.slow), pytest.param(6, 3, marks=pytest.mark.slow)],
@@ -218,6 +219,7 @@ def test_a_smaller_cluster_starts_again_and_grows_again(
         restart(power_cut, [*stay, *range(before, 2 * before - after)])
 
 
+@pytest.mark.slow
 def test_who_has_left_counts_neither_for_nor_against_a_start(scaled: Callable[[int, int], Scaled]) -> None:
     """The removed brokers' disks hold an old configuration, in which they form a majority with any one
     remaining broker.
@@ -278,6 +280,7 @@ def test_a_vote_is_shown_until_it_has_left_both_majorities(scaled: Callable[[int
     assert [each.replicas for each in shown[1:]] == [1, 1]
 
 
+@pytest.mark.slow
 def test_nodes_that_vanish_are_forgotten_and_a_start_needs_only_the_others(
     scaled: Callable[[int, int], Scaled],
 ) -> None:

@@ -286,6 +286,7 @@ MEANT = {("create", 304): FileExistsError, ("create", 412): FileExistsError, ("r
 STATUSES = (200, 204, 301, 304, 307, 400, 401, 403, 404, 405, 409, 410, 411, 412, 416, 429, 500, 501, 503)
 
 
+@pytest.mark.slow_cases("Azure", "S3")
 def test_no_answer_raises_what_nobody_expects(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """Tasks of brokers repeat what has failed with a RaftlogError. Anything else ends them."""
     for retries in ("_READING", "_WRITING"):

@@ -69,6 +69,7 @@ def folder(tmp_path: Path) -> Path:
 # -- of another cluster --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_data_directory_of_another_cluster(tmp_path: Path) -> None:
     ours, theirs, aside = tmp_path / "ours", tmp_path / "theirs", tmp_path / "aside"
     begin(ours, 2)
@@ -172,6 +173,7 @@ DAMAGE: dict[str, tuple[Callable[[Path], Path], int]] = {
 }
 
 
+@pytest.mark.slow_cases("journal")
 @pytest.mark.parametrize("case", DAMAGE)
 def test_data_directory_damaged(folder: Path, case: str) -> None:
     find, position = DAMAGE[case]

@@ -192,6 +192,7 @@ def written_at_last(world: World, encoded: bytes) -> int:
             world.loop.run_for(0.02)
 
 
+@pytest.mark.slow_cases("1")
 @pytest.mark.parametrize("seed", range(6))
 def test_5_membership_changes_while_the_network_is_cut(seed: int) -> None:
     """nats-io/nats-server#7545: with members changing while the network was partitioned, acknowledged

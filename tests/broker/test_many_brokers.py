@@ -77,6 +77,7 @@ def ask(cluster, what):
     return cluster.run(work(), node="admin")
 
 
+@pytest.mark.slow
 def test_heartbeats_go_to_partners_and_rarely_to_voters(monkeypatch):
     with World(12, partitions=4) as world:
         world.loop.run_for(3.0)
@@ -281,6 +282,7 @@ def test_without_a_majority_of_the_voters_the_rest_says_what_to_do():
             assert "raftlog recover" in said
 
 
+@pytest.mark.slow
 def test_a_look_asks_for_what_has_changed(monkeypatch):
     monkeypatch.setattr("raftlog.controller.observer._IN_TURN", 2)
     with World(12, partitions=12) as world:
@@ -309,6 +311,7 @@ def test_a_look_asks_for_what_has_changed(monkeypatch):
         mover.kill_controllers()
 
 
+@pytest.mark.slow_cases("20")
 @pytest.mark.parametrize("brokers", [20, pytest.param(100, marks=pytest.mark.slow)])
 def test_three_of_ten_go_at_once(brokers):
     with World(brokers, partitions=brokers) as world:

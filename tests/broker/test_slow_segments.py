@@ -62,6 +62,7 @@ def test_producers_wait_for_the_leaders_disk(monkeypatch: pytest.MonkeyPatch, sl
         assert LIMIT < most < 1.3 * LIMIT
 
 
+@pytest.mark.slow
 def test_a_slow_follower_catches_up_later(monkeypatch: pytest.MonkeyPatch) -> None:
     """It takes what it has memory for, and the others go on without it."""
     with World(3, storage=STORAGE, config=CONFIG) as world:

@@ -40,6 +40,7 @@ def refuses_plaintext(world: World, broker_id: int) -> bool:
     return False
 
 
+@pytest.mark.slow_cases("0", "1")
 @pytest.mark.parametrize("seed", range(2))
 def test_closing_a_cluster_fails_no_send_and_replaces_no_leader(seed: int) -> None:
     with World(3, partitions=6, seed=seed) as world:

@@ -55,6 +55,7 @@ def _unused(*_: Any) -> Any:
     raise AssertionError("not in these tests")
 
 
+@pytest.mark.slow
 def test_what_a_loss_would_cost_now(tmp_path: Path) -> None:
     config = BrokerConfig(archive=(tmp_path / "archive").as_uri(), archive_interval_ms=1000)
     with LocalCluster(brokers=1, config=config) as cluster:
@@ -154,6 +155,7 @@ def test_cuts_are_listed_and_one_is_chosen(saved: str) -> None:
     assert "there is no cluster in" in CliRunner().invoke(app, ["archive", "cuts", saved]).stderr
 
 
+@pytest.mark.slow
 def test_a_cluster_that_was_taken_over_says_what_only_it_has(tmp_path: Path) -> None:
     config = BrokerConfig(archive=tmp_path.as_uri(), archive_interval_ms=1000)
     bucket = open_bucket((tmp_path / "local").as_uri())

@@ -45,6 +45,7 @@ def test_how_it_is_in_a_line_and_an_exit_code(run: Run, cluster: LocalCluster) -
     until_passes(only_lags)
 
 
+@pytest.mark.slow
 def test_without_a_majority_it_fails_and_says_who_is_missing(run: Run, cluster: LocalCluster) -> None:
     assert run("topics", "create", "stuck").exit_code == 0
     for broker in (1, 2):

@@ -184,6 +184,7 @@ def readable(process: subprocess.Popen[bytes]) -> bool:
     return bool(select.select([process.stdout], [], [], 0.05)[0])
 
 
+@pytest.mark.slow
 def test_a_reader_that_goes_away_ends_it_quietly(cluster: LocalCluster, run: Callable[..., Any]) -> None:
     topic = topic_with(run, "headed", 50_000)  # far more than a pipe holds
     with command(cluster, "consume", topic) as process:
@@ -226,6 +227,7 @@ def test_ctrl_c_while_producing_keeps_what_was_read(cluster: LocalCluster, run: 
         )
 
 
+@pytest.mark.slow_cases("2-130")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
 def test_watching_keeps_the_terminal_for_itself_until_the_end(
     cluster: LocalCluster, number: signal.Signals, code: int
@@ -239,6 +241,7 @@ def test_watching_keeps_the_terminal_for_itself_until_the_end(
         assert end(process) == (code, b"")
 
 
+@pytest.mark.slow
 def test_the_console_serves_until_ctrl_c(cluster: LocalCluster) -> None:
     with command(cluster, "console", "--no-open", "--port", "0") as process:
         assert process.stdout is not None
@@ -264,6 +267,7 @@ def test_a_producer_writes_a_line_as_soon_as_it_comes(cluster: LocalCluster, run
         assert end(process) == (0, b"2 records acknowledged\n")
 
 
+@pytest.mark.slow
 def test_a_producer_that_gets_nowhere_says_why_within_seconds_and_goes_on(
     cluster: LocalCluster, run: Callable[..., Any]
 ) -> None:
@@ -288,6 +292,7 @@ def test_a_producer_that_gets_nowhere_says_why_within_seconds_and_goes_on(
             cluster.restart_broker(away.pop())
 
 
+@pytest.mark.slow
 def test_a_command_that_waits_for_a_leader_says_whom_it_waits_for(
     cluster: LocalCluster, run: Callable[..., Any]
 ) -> None:

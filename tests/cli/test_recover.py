@@ -39,6 +39,7 @@ def three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_what_the_survivor_had_is_served_and_replicated_anew(three: Path) -> None:
     lose(three, 0, 2)
     done = recover("--yes", data_dirs=[three])

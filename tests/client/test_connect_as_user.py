@@ -180,6 +180,7 @@ def test_without_ray(cluster: LocalCluster) -> None:
     assert (found.stdout, found.stderr) == ("['orders']\n", "")
 
 
+@pytest.mark.slow
 def test_commands_without_ray(cluster: LocalCluster) -> None:
     command = "from raftlog.cli.main import main; main()"
     found = run(cluster, command, "--servers", cluster.servers, "--user", "ann", "topics", "list", "--quiet")
@@ -189,6 +190,7 @@ def test_commands_without_ray(cluster: LocalCluster) -> None:
     assert "error: wrong user or password" in found.stderr
 
 
+@pytest.mark.slow
 def test_commands_that_need_ray(cluster: LocalCluster) -> None:
     """Commands that need Ray must not act on a different cluster that happens to run locally."""
     command = "from raftlog.cli.main import main; main()"

@@ -51,6 +51,7 @@ atexit.unregister(last)
 """
 
 
+@pytest.mark.slow_cases("left open")
 @pytest.mark.parametrize(
     ("program", "arrive"),
     [

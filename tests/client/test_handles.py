@@ -405,6 +405,7 @@ def test_a_log_pickles_and_handles_say_what_to_pass_instead(world: RealWorld) ->
     assert b"the secret" not in repr(world.bootstrap).encode(), "secrets stay out of logs"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_after_a_fork_the_log_works_and_the_parents_handles_refuse(world: RealWorld) -> None:

@@ -54,6 +54,7 @@ def test_polls_of_an_idle_topic(world: SimWorld) -> None:
     consume(world, work)
 
 
+@pytest.mark.slow_cases("room")
 @pytest.mark.parametrize("what", ["room", "flush", "delivery"])
 def test_waits_while_the_cluster_is_away(world: SimWorld, what: str) -> None:
     (partition,) = world.cluster.create(TOPIC)

@@ -126,6 +126,7 @@ def test_offsets_of_a_dataset_are_not_committed_in_the_next_topic() -> None:
         world.run(work())
 
 
+@pytest.mark.slow
 def test_a_group_is_not_deleted_under_a_transaction_that_has_its_positions() -> None:
     """Otherwise the transaction's commit would restore the deleted group's offsets."""
     with TransactionWorld() as world:

@@ -10,6 +10,7 @@ from raftlog.testing import LocalCluster
 from tests.console.console_kit import Browser
 
 
+@pytest.mark.slow
 def test_it_says_that_no_broker_answers_and_recovers_by_itself() -> None:
     with LocalCluster() as cluster:
         cluster.log.create_topic("orders")
@@ -24,6 +25,7 @@ def test_it_says_that_no_broker_answers_and_recovers_by_itself() -> None:
             until("a broker answers", lambda: not browser.get("status")["trouble"])
 
 
+@pytest.mark.slow
 def test_it_starts_without_brokers() -> None:
     with LocalCluster() as cluster:
         log = raftlog.Log(cluster.bootstrap)

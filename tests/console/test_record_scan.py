@@ -79,6 +79,7 @@ async def pages(
             await log.close()
 
 
+@pytest.mark.slow_cases("9-False-True")
 @pytest.mark.parametrize("newest", [False, True])
 @pytest.mark.parametrize(("count", "many"), [(9, False), (1000, False), (70, True)])
 def test_all_pages_have_each_record_once_in_the_order_of_time(
@@ -158,6 +159,7 @@ class Compacted:
         return memoryview(found), []
 
 
+@pytest.mark.slow_cases("True")
 @pytest.mark.parametrize("newest", [False, True])
 def test_gaps_are_passed_in_few_fetches(newest: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(record_scan, "SEARCH_BYTES", 4_000)

@@ -80,6 +80,7 @@ def test_all_records_of_a_stopped_cluster(archive: str) -> None:
     assert table["timestamp"][1].as_py() == EPOCH + timedelta(minutes=1)
 
 
+@pytest.mark.slow
 def test_all_committed_records_of_a_lost_cluster(tmp_path: Path) -> None:
     """The newest ones are not in volumes yet, and aborted ones among them."""
 

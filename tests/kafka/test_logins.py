@@ -173,6 +173,12 @@ def test_clients_log_in(
     assert not [each for each in caplog.records if each.name.startswith("raftlog")]
 
 
+@pytest.mark.slow_cases(
+    "send_with_confluent-OAUTHBEARER",
+    "send_with_kafka_python-OAUTHBEARER",
+    "send_with_kafka_python-PLAIN",
+    "send_with_kafka_python-SCRAM-SHA-256",
+)
 @pytest.mark.parametrize("mechanism", [SCRAM[0], "PLAIN", "OAUTHBEARER"])
 @pytest.mark.parametrize("send", CLIENTS)
 def test_clients_report_why_they_cannot_log_in(

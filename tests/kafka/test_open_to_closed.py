@@ -99,6 +99,7 @@ def read_once(cluster: LocalCluster, counts: dict[str, int]) -> None:
         assert sorted(int(value) for value in values if value.isdigit()) == list(range(count)), topic
 
 
+@pytest.mark.slow
 def test_no_write_fails_while_a_cluster_is_closed() -> None:
     with LocalCluster(brokers=3, kafka=True) as cluster:
         for topic in ("native", "open", "closed"):

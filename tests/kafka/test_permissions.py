@@ -74,6 +74,7 @@ def test_the_table_has_every_request() -> None:
     assert {api.name for api in APIS.values()} == NEEDS.keys()
 
 
+@pytest.mark.slow_cases("metadata")
 @pytest.mark.parametrize("name", [name for name in NEEDS if not name.startswith("sasl")])
 def test_a_request_needs_permissions(cluster: LocalCluster, name: str) -> None:
     api, needs = APIS[API_KEYS[name]], NEEDS[name]
@@ -106,6 +107,7 @@ def renamed(value: Any) -> Any:
     return {name: renamed(each) for name, each in value.items()} if isinstance(value, dict) else value
 
 
+@pytest.mark.slow_cases("metadata")
 @pytest.mark.parametrize("name", [name for name, needs in NEEDS.items() if needs])
 def test_a_client_cannot_tell_what_it_may_not_see_from_what_does_not_exist(
     cluster: LocalCluster, client: Client, name: str

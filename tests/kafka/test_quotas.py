@@ -116,6 +116,7 @@ def measure(world: World, step: Callable[[], Awaitable[int]]) -> tuple[float, fl
     return world.cluster.run(repeat(step), node=RAW, seconds=60.0)
 
 
+@pytest.mark.slow_cases("KafkaClient")
 @pytest.mark.parametrize("make", [NativeClient, KafkaClient])
 def test_a_client_writes_and_reads_at_the_rate_of_its_quota(
     world: World, make: Callable[[World], NativeClient | KafkaClient]

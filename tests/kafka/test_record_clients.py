@@ -60,6 +60,7 @@ def test_all_clients_read_what_any_has_written(cluster: LocalCluster, compressio
         assert read(servers, topic, PARTITIONS, len(found)) == found, name
 
 
+@pytest.mark.slow_cases("aiokafka", "kafka-python")
 @pytest.mark.parametrize("client", STREAMS)
 def test_nothing_is_lost_or_doubled_when_a_leader_dies(cluster: LocalCluster, client: str) -> None:
     """An idempotent producer and a consumer go on while each leader is killed in turn."""

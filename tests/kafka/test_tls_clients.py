@@ -47,6 +47,7 @@ def test_confluent_kafka(cluster: LocalCluster) -> None:
     assert b"confluent-kafka" in values(cluster)
 
 
+@pytest.mark.slow
 def test_a_client_that_has_gone_leaves_nothing_for_the_search_for_cycles(cluster: LocalCluster) -> None:
     def left() -> int:
         return sum(isinstance(each, KafkaConnection) for each in gc.get_objects())
@@ -87,6 +88,7 @@ def test_aiokafka(cluster: LocalCluster) -> None:
     assert b"aiokafka" in values(cluster)
 
 
+@pytest.mark.slow
 def test_a_client_without_tls_is_refused(cluster: LocalCluster, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(kafka.errors.KafkaError):
         kafka.KafkaAdminClient(bootstrap_servers=cluster.kafka_servers, bootstrap_timeout_ms=2000)

@@ -71,6 +71,7 @@ def check_copied(cluster: LocalCluster, target: str) -> None:
         assert read(cluster.kafka_servers, target, PARTITIONS, len(found)) == found, name
 
 
+@pytest.mark.slow_cases("aiokafka", "confluent-kafka", "kafka-python")
 @pytest.mark.parametrize("name", COPIERS)
 def test_a_topic_is_copied_exactly_once_while_brokers_die(cluster: LocalCluster, name: str) -> None:
     source, target = f"from-{name}", f"to-{name}"

@@ -295,6 +295,7 @@ def test_a_silent_client_is_closed_after_a_while(run, monkeypatch: pytest.Monkey
     run(main)
 
 
+@pytest.mark.slow_cases("asyncio-TLS", "uvloop-TLS")
 @pytest.mark.parametrize("tls", [BY_SECRET, None], ids=["TLS", "plaintext"])
 def test_a_server_can_be_closed_at_any_moment(run, tls: ClientTls | None) -> None:
     async def main() -> None:

@@ -60,6 +60,7 @@ def test_varints_of_many_are_those_of_each(numbers: list[int]) -> None:
 PAIRS = st.lists(st.tuples(st.text(max_size=80), st.one_of(st.none(), st.binary(max_size=200))), max_size=4)
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

@@ -40,6 +40,7 @@ def packed(values: Any, keys: Any = None, bytes_max: int = 1 << 20) -> list[tupl
     return found
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=150)
 @given(
     rows=st.lists(st.tuples(payloads, payloads), max_size=100),

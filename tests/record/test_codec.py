@@ -79,6 +79,7 @@ def batch_of(records: bytes, count: int, *, attributes: int = 0, last_delta: int
 # -- round trips ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(records=rows, compression=st.sampled_from(KINDS), base_offset=st.integers(0, 2**62))
 def test_what_goes_in_comes_out(records: list[Row], compression: Compression, base_offset: int) -> None:

@@ -46,6 +46,7 @@ def batch_of(records: bytes, count: int, attributes: int = 0, first_timestamp: i
     return struct.pack(">qiibI", 0, 49 + len(records), -1, 2, crc) + after + records
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     records=st.lists(st.tuples(timestamps, payloads, payloads, pairs), min_size=1, max_size=40),
@@ -159,6 +160,7 @@ def test_times_that_are_not_the_records_own() -> None:
     assert without.column("timestamp").null_count == 20
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @settings(deadline=None, max_examples=inputs(400))
 @given(

@@ -50,6 +50,7 @@ def is_read(encoded: bytes) -> bool:
     return True
 
 
+@pytest.mark.slow_cases("4")
 @pytest.mark.parametrize("kind", KINDS)
 @given(
     lengths=st.lists(

@@ -29,6 +29,7 @@ def build(changes: list[tuple[str, int, int]]) -> tuple[Runs, set[int]]:
     return runs, model
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(CHANGES, LOW, LOW)
 def test_a_set_of_offsets_is_a_set(changes: list[tuple[str, int, int]], start: int, end: int) -> None:

@@ -152,6 +152,7 @@ kinds: dict[str, tuple[Any, st.SearchStrategy[Any]]] = {
 }
 
 
+@pytest.mark.slow
 @settings(max_examples=inputs(60))
 @given(st.lists(st.fixed_dictionaries({name: values for name, (_, values) in kinds.items()}), max_size=12))
 def test_columns_are_written_as_fastavro_writes_each_row(rows: list[dict[str, Any]]) -> None:

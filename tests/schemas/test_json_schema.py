@@ -94,6 +94,7 @@ values = st.builds(lambda form, value: form(value), forms, objects)
 usual = st.builds(lambda value: json.dumps(value).encode(), objects)
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @settings(max_examples=inputs(60))
 @given(st.lists(usual | values, max_size=25))

@@ -173,6 +173,7 @@ topic_names = st.from_regex(r"[a-zA-Z0-9_-][a-zA-Z0-9._-]{0,20}", fullmatch=True
 addresses = st.ip_addresses().map(str)
 
 
+@pytest.mark.slow
 @given(data=st.data())
 def test_every_acl_is_made_again_by_its_own_words(data):
     resource = data.draw(st.sampled_from([each for each in Resource if each is not Resource.USER]))

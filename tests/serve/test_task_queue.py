@@ -229,6 +229,7 @@ def test_a_replica_that_is_removed(configure: Configures) -> None:
     assert results == [number * (2 if number in first else 1) for number in range(1, 5)]
 
 
+@pytest.mark.slow
 def test_no_more_at_a_time_than_serve_allows(configure: Configures) -> None:
     lock, running, most = threading.Lock(), 0, 0
 

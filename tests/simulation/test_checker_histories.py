@@ -315,6 +315,7 @@ def test_transactions_that_interleave_are_no_write_cycle() -> None:
     assert found(history, writes_interleave=True) == set()
 
 
+@pytest.mark.slow
 def test_circles_of_any_shape() -> None:
     assert components({"a": {"b"}, "b": {"c"}, "c": {"d"}}) == []
     assert components({"a": {"a"}}) == []

@@ -133,6 +133,7 @@ def live(profile: Profile) -> Result:
     return result
 
 
+@pytest.mark.slow
 def test_a_life_repeats_and_is_part_of_the_trace() -> None:
     profile = only(LifeProfile(brokers=1, steps=1, weights={"total loss": 1.0}, has_archive=True))
     first, second, without = live(profile), live(profile), live(profile.without(frozenset({0})))

@@ -114,6 +114,7 @@ def test_what_is_synced_and_what_a_later_sync_has_covered() -> None:
     assert loose.durable == 5
 
 
+@pytest.mark.slow
 def test_the_atlas_leaves_one_good_copy_of_every_entry() -> None:
     workload = Workload(
         Profile(4, partitions=1, weights={"connection reset": 1.0}, fault_count=2, large_values=0.3)

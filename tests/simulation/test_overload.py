@@ -127,6 +127,7 @@ RUSH = Profile(3, values=5, fault_count=0, work_seconds=0.0025)
 """Dozens of partitions are created before the first fault, by brokers whose work takes time."""
 
 
+@pytest.mark.slow
 def test_without_a_fault_no_leader_is_replaced() -> None:
     assert run_once(RUSH).verdict is Verdict.GOOD
 
@@ -143,6 +144,7 @@ def test_a_candidate_that_wins_too_late_is_no_leader_that_is_replaced() -> None:
     assert workload.cluster.invariants.counts["elected too late"]
 
 
+@pytest.mark.slow
 def test_the_simulator_notices_a_leader_that_is_replaced_without_a_fault(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

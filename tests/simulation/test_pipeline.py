@@ -25,6 +25,7 @@ def calm(**pipeline: int | bool) -> Workload:
     return Workload(Profile(5, fault_count=0, values=5, partitions=1, pipeline=drawn))
 
 
+@pytest.mark.slow
 def test_every_input_is_processed_once() -> None:
     workload = calm(workers=3, stall=0)
     try:
@@ -50,6 +51,7 @@ def test_every_input_is_processed_once() -> None:
     assert counts["transactions committed"] > 10
 
 
+@pytest.mark.slow
 def test_nobody_can_tell_what_is_open_where_nobody_leads() -> None:
     """A coordinator that had just lost its term was taken for one without transactions (seed 49)."""
     workload = calm(workers=1, stall=0)
@@ -64,6 +66,7 @@ def test_nobody_can_tell_what_is_open_where_nobody_leads() -> None:
         workload.close()
 
 
+@pytest.mark.slow
 def test_groups_without_transactions_take_everything() -> None:
     workload = calm(offset_committers=2, stall=0)
     try:
@@ -81,6 +84,7 @@ def test_groups_without_transactions_take_everything() -> None:
         assert {place for who, place in history.groups if who == group} == {"in/0", "in/1"}
 
 
+@pytest.mark.slow_cases("at-most-once-twice, at most once")
 @pytest.mark.parametrize(
     ("group", "broken"),
     [(AT_LEAST_ONCE, "never processed .* at least once"), (AT_MOST_ONCE, "twice, at most once")],
@@ -104,6 +108,7 @@ def test_a_group_that_breaks_its_promise_is_found(
         workload.close()
 
 
+@pytest.mark.slow
 def test_epochs_are_used_up() -> None:
     before = transaction_coordinator.EPOCH_MAX
     workload = calm(epoch_max=4)
@@ -116,6 +121,7 @@ def test_epochs_are_used_up() -> None:
     assert before == transaction_coordinator.EPOCH_MAX
 
 
+@pytest.mark.slow
 def test_a_group_that_nobody_is_in_is_forgotten() -> None:
     drawn = PipelineProfile(transactions=6, offsets_retention_ms=20_000)
     config = BrokerConfig(offsets_retention_ms=20_000)
@@ -130,6 +136,7 @@ def test_a_group_that_nobody_is_in_is_forgotten() -> None:
     assert min(history.groups.values()) > 0, "workers has members, and was not forgotten"
 
 
+@pytest.mark.slow
 def test_producers_of_one_id_fence_each_other() -> None:
     workload = calm(feeders=3, shares_ids=True)
     try:
@@ -140,6 +147,7 @@ def test_producers_of_one_id_fence_each_other() -> None:
     assert workload.pipeline.counts["ProducerFenced"] > 0
 
 
+@pytest.mark.slow
 def test_late_copies_do_no_harm() -> None:
     workload = calm(late_duplicates=True)
     try:
@@ -153,6 +161,7 @@ def test_late_copies_do_no_harm() -> None:
     assert counts["late ProducerFenced"] > 0
 
 
+@pytest.mark.slow
 def test_a_reader_ahead_of_the_last_stable_offset_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PartitionState, "last_stable_offset", property(lambda self: self.next_offset))
     workload = calm()
@@ -163,6 +172,7 @@ def test_a_reader_ahead_of_the_last_stable_offset_is_found(monkeypatch: pytest.M
         workload.close()
 
 
+@pytest.mark.slow
 def test_what_is_released_while_it_is_held_is_found() -> None:
     workload = calm(workers=3)
     watch, pipeline = workload.cluster.invariants, workload.pipeline

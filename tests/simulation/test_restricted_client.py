@@ -36,6 +36,7 @@ def test_every_request_is_tried_and_refused(monkeypatch: pytest.MonkeyPatch) -> 
     assert result.counts["requests refused to a user"] > len(REQUESTS)
 
 
+@pytest.mark.slow
 def test_a_list_of_queues_with_nothing_in_it_is_no_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     """Found by seed 9000123."""
     monkeypatch.setattr(restricted_client, "REQUESTS", {DescribeQueuesRequest.api: DescribeQueuesRequest})
@@ -43,12 +44,14 @@ def test_a_list_of_queues_with_nothing_in_it_is_no_violation(monkeypatch: pytest
     assert result.verdict is Verdict.GOOD, result.text
 
 
+@pytest.mark.slow_cases("ProduceRequest")
 @pytest.mark.parametrize("kind", [rpc.DeleteTopicRequest, rpc.MetadataRequest, rpc.ProduceRequest])
 def test_a_missing_check_is_found(monkeypatch: pytest.MonkeyPatch, kind: type[Any]) -> None:
     monkeypatch.setitem(PERMISSIONS, kind, Needs())
     assert run_once(PROFILE).verdict is not Verdict.GOOD
 
 
+@pytest.mark.slow
 def test_batches_that_are_written_without_a_check_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """There is no answer that says so."""
 

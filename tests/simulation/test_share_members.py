@@ -18,6 +18,7 @@ PROFILE = Profile(
 )
 
 
+@pytest.mark.slow
 def test_what_members_fail_to_do_gets_dead_letters() -> None:
     result = run_once(PROFILE)
     assert result.verdict is Verdict.GOOD, result.text
@@ -25,6 +26,7 @@ def test_what_members_fail_to_do_gets_dead_letters() -> None:
     assert result.counts["dead letters of the share group"]
 
 
+@pytest.mark.slow
 def test_missing_dead_letters_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def write_none(*_: object) -> None:
         """A planted bug."""

@@ -62,6 +62,7 @@ def test_the_worst_verdict_decides(monkeypatch: pytest.MonkeyPatch) -> None:
     assert simulate.main(["--seeds", "3", "--no-shrink"]) == 5
 
 
+@pytest.mark.slow_cases("blackout")
 @pytest.mark.parametrize("missing", ["blackout", "truncations"])
 def test_what_never_happens_in_fifty_seeds_is_a_failure(
     missing: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -212,6 +213,7 @@ def notes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return tmp_path / "notes"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("notes")
 def test_a_planted_bug_is_found_in_a_process_of_its_own(capsys: pytest.CaptureFixture[str]) -> None:
     """The same run passes without the bug."""

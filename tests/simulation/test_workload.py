@@ -42,6 +42,7 @@ def run(profile: Profile) -> tuple[History, int]:
         workload.close()
 
 
+@pytest.mark.slow_cases("11", "6")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_promises_hold(seed: int) -> None:
     result = run_once(draw(seed))
@@ -51,12 +52,14 @@ def test_promises_hold(seed: int) -> None:
     assert result.counts["records polled"], "nobody consumed"
 
 
+@pytest.mark.slow
 def test_brokers_repair_damaged_files():
     result = run_once(Profile(1, values=60, large_values=0.4, fault_count=8, weights={"bit rot": 1.0}))
     assert result.verdict is Verdict.GOOD, result.text
     assert result.counts["repairs"]
 
 
+@pytest.mark.slow_cases("5")
 @pytest.mark.parametrize("seed", SEEDS_TWICE)
 def test_a_seed_repeats_its_run(seed: int) -> None:
     history, trace = run(draw(seed))

@@ -611,6 +611,7 @@ commands = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(script=st.lists(commands, max_size=40), at=st.integers(0, 40))
 def test_replay_through_a_snapshot_gives_an_equal_state(script: list[Command], at: int) -> None:

@@ -369,6 +369,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(script=st.lists(steps, max_size=40), at=st.integers(0, 40))
 def test_readers_of_committed_records_see_exactly_the_committed_batches(

@@ -68,6 +68,7 @@ async def end_of(pid: int) -> None:
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_it_is_another_process_of_the_lowest_priority_on_the_same_directory(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
@@ -92,6 +93,7 @@ def test_its_session_yields_to_that_of_the_broker(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_its_errors_are_raised_here(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)

@@ -199,6 +199,7 @@ def _last_write(trace: list[Step]) -> int:
     return max(n for n, step in enumerate(trace) if _is_journal_write(step))
 
 
+@pytest.mark.slow
 def test_every_prefix_of_the_last_gathered_write() -> None:
     """Byte by byte: whatever part of the last write reached the disk, what came before it is complete."""
 

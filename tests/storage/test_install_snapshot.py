@@ -191,6 +191,7 @@ def test_appends_before_it_are_durable_first() -> None:
     run(main())
 
 
+@pytest.mark.slow_cases("CrashMode.NONE", "CrashMode.RANDOM")
 @pytest.mark.parametrize("mode", [CrashMode.NONE, CrashMode.ALL, CrashMode.RANDOM])
 def test_a_crash_at_every_step_leaves_the_old_log_or_the_new_one(mode: CrashMode) -> None:
     async def record() -> tuple[SimDisk, list[bytes], list[bytes], int]:

@@ -77,6 +77,7 @@ def test_nothing_stays_if_the_log_does_not_close(monkeypatch: pytest.MonkeyPatch
     assert cluster._thread is None
 
 
+@pytest.mark.slow
 def test_it_recovers_what_an_earlier_one_left(tmp_path: Path) -> None:
     with LocalCluster(brokers=3, data_dir=tmp_path) as cluster:
         cluster.log.create_topic("kept", partitions=2)
@@ -90,6 +91,7 @@ def test_it_recovers_what_an_earlier_one_left(tmp_path: Path) -> None:
         assert sorted(int(value) for value in values) == list(range(1000))
 
 
+@pytest.mark.slow
 def test_a_wiped_directory_is_a_new_broker_in_the_place_of_the_old_one(tmp_path: Path) -> None:
     with LocalCluster(brokers=3, data_dir=tmp_path) as cluster:
         cluster.log.create_topic("kept", partitions=2)

@@ -124,6 +124,7 @@ def test_the_cluster_goes_on_with_a_copy() -> None:
     assert following.read("orders") == (list(range(41)), [])
 
 
+@pytest.mark.slow_cases("compacted")
 @pytest.mark.parametrize("config", [{}, {"cleanup_policy": "compact"}], ids=["plain", "compacted"])
 def test_the_bucket_is_gone_and_the_disks_fill_another_one(config: dict[str, Any]) -> None:
     site = stopped(3, **config)

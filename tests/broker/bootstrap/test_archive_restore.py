@@ -7,6 +7,8 @@ import subprocess
 import sys
 from typing import Any
 
+import pytest
+
 from raftlog import aio
 from raftlog.archive.cuts import Cut, newest_cut
 from raftlog.archive.ownership import find_cut, save, take
@@ -151,6 +153,7 @@ def write_and_restore() -> list[int]:
     return values
 
 
+@pytest.mark.slow
 def test_optimized_bytecode_restores_as_much() -> None:
     """``python -O`` leaves out assertions, so none of them may do any work."""
     program = f"from {__name__} import write_and_restore; print(write_and_restore())"
@@ -290,6 +293,7 @@ def test_a_restore_takes_as_long_for_twenty_times_as_much() -> None:
     assert seconds[1] < 1.1 * seconds[0] < 2.0
 
 
+@pytest.mark.slow
 def test_partitions_are_restored_side_by_side() -> None:
     """Each takes a request and some syncs, and there may be thousands."""
     count = 200

@@ -263,6 +263,7 @@ async def find_for(site: Site, cluster_id: str) -> Takeover:
     )
 
 
+@pytest.mark.slow_cases("2")
 @pytest.mark.parametrize(
     "seed", [1, 2, *(pytest.param(each, marks=pytest.mark.slow) for each in range(3, 40))]
 )

@@ -260,6 +260,7 @@ def test_a_broker_that_joins_while_the_cluster_is_shaken(host: Moving) -> None:
 # -- a wiped disk --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_wiped_disk_is_a_new_broker_that_takes_the_place_of_the_old_one(host: Moving) -> None:
     writer = Writer(host)
     host.wait(lambda: writer.sent > 20)

@@ -114,6 +114,7 @@ def search(readers: dict[Key, list[str]], members: Members, before: Owners) -> t
     return best
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=250)
 @given(cases(members_max=3))
 def test_uniform_is_as_balanced_and_moves_as_little_as_any_assignment(
@@ -175,6 +176,7 @@ def test_with_equal_subscriptions_loads_differ_by_one_and_moves_are_what_balance
     assert moves_between(before, after, readers_of(members, topics)) == owned - kept
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(cases())
 def test_sticky_moves_only_what_gives_an_empty_member_its_one(case: tuple[Members, Topics, Owners]) -> None:

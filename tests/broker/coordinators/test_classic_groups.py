@@ -129,6 +129,7 @@ def test_only_members_change_the_offsets_of_a_classic_group() -> None:
         assert world.row().protocol == "consumer"
 
 
+@pytest.mark.slow_cases("cut off")
 @pytest.mark.parametrize("how", ["kill", "cut off"])
 def test_a_classic_group_survives_its_coordinator(how: str) -> None:
     with ClassicWorld(partitions=2) as world:
@@ -179,6 +180,7 @@ def test_classic_groups_need_feature_level_2(monkeypatch: pytest.MonkeyPatch) ->
             world.result(world.join())
 
 
+@pytest.mark.slow
 def test_offsets_expire_only_after_the_last_classic_member_has_left() -> None:
     with ClassicWorld(partitions=2, config=BrokerConfig(offsets_retention_ms=60_000)) as world:
         members = world.form()

@@ -237,7 +237,7 @@ class Groups(RuleBasedStateMachine):
         return self.world.join(f"m{self.joined}", *consumer.topics)
 
 
-TestGroups = Groups.TestCase
+TestGroups = pytest.mark.slow(Groups.TestCase)
 TestGroups.settings = settings(max_examples=100, stateful_step_count=40, deadline=None)
 
 

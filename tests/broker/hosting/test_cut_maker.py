@@ -138,6 +138,7 @@ def test_with_the_same_seed_cuts_have_the_same_names() -> None:
     assert written() == written()
 
 
+@pytest.mark.slow
 def test_what_is_written_fast_goes_to_the_archive_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """In volumes, which are made before each cut, and hardly in the tails that cuts write."""
     monkeypatch.setattr(archiving, "SEGMENT_BYTES", 8 * SEGMENT_BYTES)
@@ -181,6 +182,7 @@ def test_the_next_leader_of_the_metadata_goes_on() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_partition_without_a_leader_is_left_out_after_a_minute() -> None:
     host = Cutting(4)
     host.cluster.run(host.create_alone(), node="admin")
@@ -198,6 +200,7 @@ def test_a_partition_without_a_leader_is_left_out_after_a_minute() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_former_leader_begins_anew_to_wait_for_a_partition(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Cutting(4)
     host.cluster.run(host.create_alone(), node="admin")
@@ -231,6 +234,7 @@ def test_while_the_store_is_away_there_is_none_and_then_there_is() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_what_no_cut_needs_goes_after_an_hour(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(old_cuts, "KEPT_MS", 30_000)
     monkeypatch.setattr(cut_maker, "LOOK_S", 10.0)
@@ -248,6 +252,7 @@ def test_what_no_cut_needs_goes_after_an_hour(monkeypatch: pytest.MonkeyPatch) -
     host.close()
 
 
+@pytest.mark.slow
 def test_many_small_tails_are_joined(monkeypatch: pytest.MonkeyPatch) -> None:
     """As of clusters that are saved four times a second."""
     monkeypatch.setattr(cut_maker, "JOINED_AFTER", 10)
@@ -266,6 +271,7 @@ def test_many_small_tails_are_joined(monkeypatch: pytest.MonkeyPatch) -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_cluster_that_is_taken_over_refuses_writes_and_can_be_read() -> None:
     host = Cutting(7)
     host.produce(5)
@@ -360,6 +366,7 @@ def lose_tail(host: Cutting, number: int, *, kept: int = 0) -> str:
     return name
 
 
+@pytest.mark.slow_cases("100")
 @pytest.mark.parametrize("kept", [0, 100])
 def test_a_tail_that_is_lost_while_the_cluster_rests_is_written_again(
     kept: int, monkeypatch: pytest.MonkeyPatch
@@ -421,6 +428,7 @@ def test_a_damaged_cut_does_not_end_all_cuts() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_cut_that_one_broker_refuses_is_not_uploaded_by_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """As long as older records are not in volumes yet, which may take hours."""
     monkeypatch.setattr(cut_part, "TAIL_BYTES", 4000)
@@ -447,6 +455,7 @@ def test_a_cut_that_one_broker_refuses_is_not_uploaded_by_the_others(monkeypatch
     host.close()
 
 
+@pytest.mark.slow
 def test_a_cut_that_takes_long_gets_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first one has all that is not in volumes, and the store may be slow."""
     monkeypatch.setattr(cut_maker, "_TRY_S", 3.0)
@@ -600,6 +609,7 @@ def test_other_topics_go_on_while_many_wait_for_the_store() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_commit_succeeds_when_the_store_is_back() -> None:
     host = Saving(35)
     host.cluster.store.is_away = True

@@ -226,6 +226,7 @@ async def _lend_nothing(request: LogFramesRequest) -> tuple[LogFramesResponse, b
     return LogFramesResponse(), b""
 
 
+@pytest.mark.slow
 def test_what_nobody_has_any_more_does_not_end_the_rest() -> None:
     """The same entry is damaged on every replica: one of them leads all the same."""
     host = filled(9)

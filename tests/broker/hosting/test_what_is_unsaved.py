@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftlog.cli.status import archive_line
 from raftlog.client.admin.descriptions import ClusterDescription
 from raftlog.client.admin.health import archive_problems, unsaved_s
@@ -46,6 +48,7 @@ def test_a_broker_that_has_just_started_does_not_make_the_archive_young() -> Non
     host.close()
 
 
+@pytest.mark.slow
 def test_after_a_start_of_all_it_is_at_least_the_time_since_the_first() -> None:
     host = without_store(2)
     restart(host, 0, 1, 2)
@@ -60,6 +63,7 @@ def test_after_a_start_of_all_it_is_at_least_the_time_since_the_first() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_partitions_stay_left_out_while_nothing_changes() -> None:
     host = Cutting(4)
     host.cluster.run(host.create_alone(), node="admin")

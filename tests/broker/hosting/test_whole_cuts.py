@@ -102,6 +102,7 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cut_maker, "_REST_OF_HOLD", 0)
 
 
+@pytest.mark.slow
 def test_coordinators_wait_until_all_have_marked() -> None:
     host = Committing(71, lambda: None)
     host.separate()
@@ -109,6 +110,7 @@ def test_coordinators_wait_until_all_have_marked() -> None:
     host.cluster.close()
 
 
+@pytest.mark.slow
 def test_the_mark_of_a_coordinator_that_leads_no_more_does_not_count() -> None:
     moves: list[Committing] = []
     host = Committing(72, lambda: moves and moves.pop().move_coordinator())  # type: ignore[func-returns-value]

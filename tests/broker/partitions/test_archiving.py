@@ -71,6 +71,7 @@ def test_what_disks_keep_beside_the_archive_asks_for_no_more_brokers():
     host.close()
 
 
+@pytest.mark.slow
 def test_while_the_store_is_away_nothing_is_dropped_and_nobody_notices() -> None:
     host = Archived(2)
     host.store.is_away = True
@@ -109,6 +110,7 @@ def test_brokers_say_why_the_store_takes_nothing() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_all_brokers_go_and_come_back() -> None:
     host = Archived(3)
     host.produce(100)
@@ -125,6 +127,7 @@ def test_all_brokers_go_and_come_back() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_replica_that_was_away_for_long_reads_what_the_others_have_dropped() -> None:
     host = Archived(4)
     host.produce(50)
@@ -164,6 +167,7 @@ def volumes_in(host: Archived) -> set[str]:
     return {name[-68:-4] for name in host.store.objects if "/volumes/" in name}
 
 
+@pytest.mark.slow
 def test_what_retention_removes_leaves_the_archive_when_no_cut_needs_it(hurry: None) -> None:
     host = Archived(6, retention_bytes=4 * SEGMENT_BYTES)
     host.wait(lambda: host.leader.host.cut_part.kept.oldest > 0, 400.0)
@@ -179,6 +183,7 @@ def test_what_retention_removes_leaves_the_archive_when_no_cut_needs_it(hurry: N
     host.close()
 
 
+@pytest.mark.slow
 def test_a_deleted_topic_leaves_the_archive(hurry: None) -> None:
     host = Archived(7)
     host.produce(100)
@@ -322,6 +327,7 @@ async def seal(replica: Any, count: int) -> None:
         await replica.host.store.seal(replica.log)
 
 
+@pytest.mark.slow
 def test_no_client_comes_while_a_cluster_is_saved() -> None:
     host = Archived(8)
     host.produce(1)
@@ -361,6 +367,7 @@ def test_a_reader_of_new_records_does_not_wait_for_one_of_old_ones() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_retention_by_age_does_not_need_the_store() -> None:
     host = Archived(31, retention_ms=60_000)
     for end in (50, 150):  # two volumes
@@ -445,6 +452,7 @@ def test_a_full_disk_is_emptied_into_the_archive() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_readers_are_told_which_records_the_archive_has_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """As after a life-cycle rule that removes objects."""
     host = Archived(16)

@@ -82,6 +82,7 @@ class Compacted(Moving):
         return all(log.volumes.listed == logs[0].volumes.listed and log.start_offset >= end for log in logs)
 
 
+@pytest.mark.slow
 def test_the_newest_record_of_each_key_stays_on_every_replica() -> None:
     host = Compacted(1)
     host.put(30)
@@ -127,6 +128,7 @@ def test_a_quiet_partition_is_compacted_when_a_record_is_old_enough() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_follower_too_far_behind_gets_volumes_before_its_log_begins_behind_them() -> None:
     host = Compacted(2)
     host.put(10)
@@ -143,6 +145,7 @@ def test_a_follower_too_far_behind_gets_volumes_before_its_log_begins_behind_the
     host.close()
 
 
+@pytest.mark.slow
 def test_the_only_replica_with_the_named_volumes_is_lost() -> None:
     """The next leader has what they replace, and makes the same volumes of that."""
     host = Compacted(3)
@@ -167,6 +170,7 @@ def test_the_only_replica_with_the_named_volumes_is_lost() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_the_only_replica_with_the_named_volumes_is_damaged() -> None:
     """It asks the others again and again, which must not keep them from compacting what they have."""
     host = Compacted(10)
@@ -197,6 +201,7 @@ async def never(*_: object) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_tombstones_stay_until_every_reader_has_got_through() -> None:
     host = Compacted(4, delete_retention_ms=60_000)
     host.put(5)
@@ -216,6 +221,7 @@ def test_tombstones_stay_until_every_reader_has_got_through() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_volumes_that_were_replaced_before_a_follower_read_them_leave_its_disk() -> None:
     host = Compacted(9)
     follower = host.replica(host.followers()[0])
@@ -237,6 +243,7 @@ def _volume_files(host: Compacted, replica: PartitionReplica) -> set[str]:
     return {path for path in host.cluster.disks[replica.host.broker_id].paths() if path.endswith(".vol")}
 
 
+@pytest.mark.slow
 def test_a_slow_read_of_what_compaction_replaces_gives_no_aborted_records() -> None:
     host = Compacted(8)
     host.cluster.run(_abort(host), node="aborts")
@@ -276,6 +283,7 @@ async def _abort(host: Compacted) -> None:
     await log.close()
 
 
+@pytest.mark.slow
 def test_retention_removes_whole_volumes() -> None:
     host = Compacted(5, cleanup_policy="compact,delete", retention_ms=120_000)
     host.put(20)
@@ -289,6 +297,7 @@ def test_retention_removes_whole_volumes() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_retention_removes_old_keys_from_a_volume_with_new_ones() -> None:
     """A small table that is written to for ever is one volume, which never gets old as a whole."""
     host = Compacted(12, cleanup_policy="compact,delete", retention_ms=120_000)
@@ -313,6 +322,7 @@ def test_retention_removes_old_keys_from_a_volume_with_new_ones() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_retention_removes_volumes_of_a_partition_that_has_long_been_idle() -> None:
     """Its producers are forgotten, and its log is a single segment."""
     host = Compacted(5, producer_expiry_ms=20_000, cleanup_policy="compact,delete", retention_ms=120_000)
@@ -325,6 +335,7 @@ def test_retention_removes_volumes_of_a_partition_that_has_long_been_idle() -> N
     host.close()
 
 
+@pytest.mark.slow
 def test_a_new_replica_gets_volumes_and_damaged_ones_are_restored() -> None:
     host = Compacted(6, brokers=4)
     host.put(20)
@@ -351,6 +362,7 @@ def test_a_new_replica_gets_volumes_and_damaged_ones_are_restored() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_time_leads_to_a_record_in_a_volume() -> None:
     host = Compacted(7)
     host.put(10)
@@ -365,6 +377,7 @@ def test_a_time_leads_to_a_record_in_a_volume() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_damaged_log_that_the_others_have_compacted() -> None:
     """The frames that it lacks are nowhere any more. It begins behind a peer's snapshot, and gets volumes."""
     host = Compacted(8)

@@ -194,6 +194,7 @@ def test_a_silent_worker_is_given_up_and_its_late_end_refused(world: World) -> N
     assert bob.settle(0) == []
 
 
+@pytest.mark.slow
 def test_a_silent_worker_keeps_its_task_while_its_machine_answers(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -105,6 +105,7 @@ def test_by_size_on_every_replica() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_by_age_in_leader_time_never_by_the_records_own() -> None:
     host = Host(4, topic={"retention_ms": int(MINUTE_S * 1000)})
 
@@ -206,6 +207,7 @@ def test_nothing_is_dropped_by_default() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_metadata_drops_what_lies_below_its_newest_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """And a broker that missed it gets the image as a snapshot, and follows it."""
 

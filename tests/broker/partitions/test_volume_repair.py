@@ -34,6 +34,7 @@ def are_whole(host: Compacted) -> bool:
     return all(not host.replica(broker_id).log.volumes.is_impaired for broker_id in host.cluster.brokers)
 
 
+@pytest.mark.slow_cases("0.1", "0.5")
 @pytest.mark.parametrize("place", [0.1, 0.5, 0.999])
 def test_a_leader_repairs_its_volume_and_readers_get_everything(place: float) -> None:
     host = compacted(1)
@@ -46,6 +47,7 @@ def test_a_leader_repairs_its_volume_and_readers_get_everything(place: float) ->
     host.close()
 
 
+@pytest.mark.slow
 def test_replicas_with_damage_at_different_places_repair_one_another() -> None:
     host = compacted(3)
     for broker_id, place in zip(host.cluster.brokers, (0.2, 0.5, 0.8), strict=True):

@@ -114,6 +114,7 @@ def test_a_disk_keeps_what_the_archive_has_lost() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_disk_keeps_what_it_has_while_the_store_does_not_answer() -> None:
     host = Kept(4)
     host.fill()
@@ -145,6 +146,7 @@ def test_what_the_leader_has_dropped_another_replica_writes_again(monkeypatch: p
     host.close()
 
 
+@pytest.mark.slow
 def test_damage_that_a_reader_finds_is_mended_from_another_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Kept(6)
     before = host.fill()
@@ -196,6 +198,7 @@ def run_daily(host: Kept, minutes: int, days: int) -> None:
         host.cluster.exchange_addresses()
 
 
+@pytest.mark.slow_cases("100-1")
 @pytest.mark.parametrize(("minutes", "days"), [(10, 3), (100, 1)])
 def test_a_deleted_topic_goes_however_long_the_cluster_runs_at_a_time(minutes: int, days: int) -> None:
     host = Kept(8, 1)
@@ -207,6 +210,7 @@ def test_a_deleted_topic_goes_however_long_the_cluster_runs_at_a_time(minutes: i
     host.close()
 
 
+@pytest.mark.slow
 def test_what_retention_has_removed_goes_however_long_the_cluster_runs_at_a_time() -> None:
     host = Kept(9, 1)
     host.fill()
@@ -222,6 +226,7 @@ def test_what_retention_has_removed_goes_however_long_the_cluster_runs_at_a_time
     host.close()
 
 
+@pytest.mark.slow
 def test_brokers_say_that_they_may_not_remove_anything(monkeypatch: pytest.MonkeyPatch) -> None:
     async def refuse(self: SimBucket, names: Sequence[str]) -> None:
         if names:

@@ -217,6 +217,7 @@ def real() -> Any:
         yield started
 
 
+@pytest.mark.slow
 def test_a_real_cluster(real: LocalCluster) -> None:
     real.log.create_topic("orders", partitions=2)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from released import unpack
 from waiting import until, until_passes
 
@@ -39,6 +40,7 @@ def test_markers_are_not_counted_in_segments_in_memory_and_after_a_restart(tmp_p
         until_passes(are_complete)
 
 
+@pytest.mark.slow
 def test_markers_among_deleted_records_are_not_counted_in_the_end() -> None:
     with LocalCluster(brokers=1) as cluster:
         log = cluster.log
@@ -59,6 +61,7 @@ def test_markers_among_deleted_records_are_not_counted_in_the_end() -> None:
         until("all markers are counted", lambda: counts(log) == [0])
 
 
+@pytest.mark.slow
 def test_what_the_first_release_wrote_is_counted_by_offsets(tmp_path: Path) -> None:
     """The first release did not count transaction markers, so its counts may be too high, but never too
     low.

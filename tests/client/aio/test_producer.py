@@ -105,6 +105,7 @@ def test_what_cannot_be_delivered_when_the_loop_ends_is_told(
     assert "1 records are still in flight after 0 s" in caplog.text
 
 
+@pytest.mark.slow_cases("del producer")
 @pytest.mark.parametrize("end", ["del producer", "pass"])
 def test_a_loop_that_is_closed_without_its_end_takes_no_record_along_silently(
     world: RealWorld, end: str

@@ -15,6 +15,7 @@ from raftlog.client.cluster.io_thread import io_thread
 from raftlog.errors import UnknownTopic
 
 
+@pytest.mark.slow
 def test_no_callback_of_asyncio_runs_on_a_users_thread() -> None:
     """Python swallows exceptions raised in weakref callbacks, so a Ctrl-C at such a moment is lost.
 

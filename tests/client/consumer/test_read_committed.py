@@ -36,6 +36,7 @@ async def read(log: aio.Log, **settings: Any) -> list[int]:
         return [int(record.value) async for record in consumer.records(until="end")]
 
 
+@pytest.mark.slow
 def test_aborted_records_and_markers_are_never_seen_and_positions_move_over_them() -> None:
     with GroupWorld(1) as world:
 
@@ -110,6 +111,7 @@ def test_of_one_producer_the_aborted_is_hidden_and_the_committed_is_not() -> Non
         world.run(work())
 
 
+@pytest.mark.slow_cases("1024")
 @pytest.mark.parametrize("bytes_max", [1 << 10, 1 << 20])
 def test_a_long_run_of_hidden_batches_holds_nobody_up(bytes_max: int) -> None:
     with GroupWorld(1) as world:

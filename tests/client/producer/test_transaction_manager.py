@@ -395,6 +395,7 @@ def test_the_client_dies_at_any_step_and_its_successor_goes_on(delay_ms: int) ->
         assert numbers == [*range(len(numbers) - 1), 100]
 
 
+@pytest.mark.slow_cases("20")
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
 def test_the_coordinator_dies_at_any_step_and_nothing_is_seen_of_it(delay_ms: int) -> None:
     with TransactionWorld(seed=delay_ms + 50) as world:

@@ -93,6 +93,7 @@ def test_threads_share_a_queue(log: Log) -> None:
     assert sorted(done) == sorted(b"%d" % each for each in range(3_000))
 
 
+@pytest.mark.slow
 def test_whoever_is_interrupted_loses_no_task(log: Log) -> None:
     log.create_topic("interrupts")
     number = 0

@@ -58,6 +58,7 @@ def test_many_tasks_are_done_once_by_several_workers(world: QueueWorld) -> None:
     world.until(lambda: world.finished() >= len(values))
 
 
+@pytest.mark.slow
 def test_a_long_task_keeps_nobody_waiting(world: QueueWorld) -> None:
     world.put(b"long", *(b"%d" % each for each in range(20)))
     done: list[bytes] = []
@@ -78,6 +79,7 @@ def test_a_long_task_keeps_nobody_waiting(world: QueueWorld) -> None:
     assert len(set(done)) == 21, "nobody else has begun it in five minutes"
 
 
+@pytest.mark.slow
 def test_short_tasks_do_not_wait_behind_a_long_one(world: QueueWorld) -> None:
     """The worker could not know that one of them would be long."""
     done: list[bytes] = []
@@ -536,6 +538,7 @@ def test_no_leader_hears_that_a_worker_has_what_it_has_given_back(world: QueueWo
     world.run(use())
 
 
+@pytest.mark.slow
 def test_a_broker_that_hangs_holds_up_its_own_tasks_only(world: QueueWorld) -> None:
     done: list[float] = []
 
@@ -607,6 +610,7 @@ def test_a_forgotten_task_is_tried_again(world: QueueWorld, caplog: pytest.LogCa
     assert len(world.read(f"{TOPIC}.dead")) == 1
 
 
+@pytest.mark.slow
 def test_a_task_that_its_worker_gets_again_at_once_is_its_own(world: QueueWorld) -> None:
     world.put(b"a")
     begun: list[tuple[str, int]] = []
@@ -627,6 +631,7 @@ def test_a_task_that_its_worker_gets_again_at_once_is_its_own(world: QueueWorld)
     assert begun == [("ann", 1), ("ann", 2)]
 
 
+@pytest.mark.slow
 def test_without_retries_a_killed_worker_costs_only_the_task_that_it_had_begun(world: QueueWorld) -> None:
     done: list[bytes] = []
 
@@ -680,6 +685,7 @@ def test_a_task_whose_result_may_not_be_written_is_tried_again(
     assert attempts == [1, 2, 3][: len(attempts)]
 
 
+@pytest.mark.slow_cases("in transactions")
 @pytest.mark.parametrize("small_bytes", [0, 10_000], ids=["in transactions", "with their ends"])
 def test_results_that_cannot_be_written_now_do_not_pile_up(
     world: QueueWorld, monkeypatch: pytest.MonkeyPatch, small_bytes: int

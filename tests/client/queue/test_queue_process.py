@@ -32,6 +32,7 @@ def process(world: QueueWorld, name: str, fn: Any, *, until: Any = None, **setti
     return world.start(name, work())
 
 
+@pytest.mark.slow_cases("exactly-once")
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once", "at-most-once"])
 def test_more_workers_than_partitions_share_the_records(world: QueueWorld, semantics: str) -> None:
     world.put(*(b"%d" % each for each in range(60)))
@@ -85,6 +86,7 @@ def test_a_slow_record_holds_up_neither_others_nor_their_results(world: QueueWor
     assert len(world.read(OUT)) == 1_202
 
 
+@pytest.mark.slow
 def test_each_result_is_there_once_when_workers_are_killed(world: QueueWorld) -> None:
     count = 400
     world.put(*(b"%d" % each for each in range(count)))

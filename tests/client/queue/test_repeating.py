@@ -70,6 +70,7 @@ def test_workers_get_tasks_on_time_without_a_process_that_puts_them():
         assert schedule.last_task == f"0-{last.offset}-{last.timestamp_ms}"
 
 
+@pytest.mark.slow_cases("1")
 @pytest.mark.parametrize("seed", [1, 2])
 def test_one_task_each_while_leaders_are_killed_cut_off_and_restarted(seed):
     with QueueWorld(3, seed=seed) as world:

@@ -44,6 +44,7 @@ def log() -> Iterator[Log]:
         yield cluster.log
 
 
+@pytest.mark.slow
 def test_a_program_that_is_killed_and_interrupted_goes_on_where_it_was(log: Log, tmp_path: Path) -> None:
     import pickle
 

@@ -132,6 +132,7 @@ def test_a_second_program_shuts_out_the_first(world: RunWorld) -> None:
     assert drive(world, lambda run: run.step("load", program.work("load"))) == "newer"
 
 
+@pytest.mark.slow
 def test_whoever_opens_a_run_sees_what_a_killed_program_has_committed(world: RunWorld) -> None:
     """Killed at any moment around the commit, the result is there, or the step is done again."""
     for after_ms in range(0, 60, 4):
@@ -240,6 +241,7 @@ def test_records_of_others_in_the_topic(world: RunWorld) -> None:
     assert drive(world, lambda run: run.step("load", lambda: 2)) == 1
 
 
+@pytest.mark.slow
 def test_a_step_may_take_longer_than_producers_are_remembered() -> None:
     from raftlog.config import BrokerConfig
 

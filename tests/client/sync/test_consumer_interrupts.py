@@ -127,6 +127,7 @@ def in_time(work: Callable[[], bool]) -> bool:
     return outcome[0]
 
 
+@pytest.mark.slow_cases("iterate-at-most-once")
 @pytest.mark.parametrize("semantics", [None, "at-most-once"])
 @pytest.mark.parametrize("use", [poll, iterate])
 def test_an_interrupt_at_any_point_passes_nothing_over(

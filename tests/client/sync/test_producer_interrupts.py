@@ -105,6 +105,7 @@ def test_a_signal_handler_uses_the_producer_in_which_its_thread_stands(world: Re
     assert promised <= found.keys()
 
 
+@pytest.mark.slow
 def test_an_exception_at_any_step_of_a_transaction_leaves_all_of_it_or_nothing() -> None:
     """The producer can run the next transaction, and every committed record is in the log."""
     with LocalCluster(brokers=1) as cluster:
@@ -136,6 +137,7 @@ def test_an_exception_at_any_step_of_a_transaction_leaves_all_of_it_or_nothing()
     assert committed - {0} <= numbers
 
 
+@pytest.mark.slow
 def test_a_signal_handler_uses_the_log_that_its_thread_uses_for_the_first_time(world: RealWorld) -> None:
     """A thread that is interrupted during its first use of a Log can also use that Log again."""
 

@@ -29,6 +29,7 @@ def topic(log: raftlog.Log) -> str:
     return name
 
 
+@pytest.mark.slow
 def test_copies_share_what_the_process_has_loaded(
     log: raftlog.Log, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -56,6 +57,7 @@ def test_copies_share_what_the_process_has_loaded(
         until("the rows are dropped", lambda: rows.follower.error is not None)
 
 
+@pytest.mark.slow
 def test_rows_may_change_while_other_threads_look_at_them(log: raftlog.Log, topic: str) -> None:
     stop = threading.Event()
     failures: list[BaseException] = []

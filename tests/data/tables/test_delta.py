@@ -137,6 +137,7 @@ def test_who_is_overtaken_compares_again(uri: str, hooks: list[Any]) -> None:
     assert (position(uri), position(uri, "other"), position(uri, "new")) == (10, 15, 15)
 
 
+@pytest.mark.slow
 def test_others_commit_all_the_time(uri: str, hooks: list[Any]) -> None:
     rounds = 0
 

@@ -401,6 +401,7 @@ def test_what_does_not_follow_is_refused() -> None:
 # -- a crash -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases("it rots at several places")
 @pytest.mark.parametrize(
     "name", ["a segment in the middle is missing", "it rots at several places", "it is cut short"]
 )
